@@ -84,6 +84,10 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
             "on a host, create an invitation: plasmavmc user add NAME",
             "then here: plasmavmc login INVITATION",
         ],
+        "PORT_NOT_GRANTED" => &[
+            "an admin can grant it: plasmavmc user set NAME --role ROLE --only KEY=VALUE --ports PORTS, with all other \
+             limits that 'plasmavmc user list' shows",
+        ],
         "LOGIN_OF_HOST" => &[
             "as root on the new host: plasmavmc cluster join INVITATION",
             "to invite a user: plasmavmc user add NAME",

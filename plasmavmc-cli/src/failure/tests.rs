@@ -253,7 +253,8 @@ fn a_login_that_ended_with_the_cluster_key_needs_a_new_invitation() {
 
 #[test]
 fn a_port_that_is_not_granted_names_the_command_that_grants_it() {
-    let status = Status::permission_denied("user con is not allowed to expose port 80: ask an admin to grant it");
+    let details = ErrorDetails::with_error_info("PORT_NOT_GRANTED", "plasmavmc", []);
+    let status = Status::with_error_details(Code::PermissionDenied, "why", details);
     let text = Failure::from_status("update web", &status).to_text();
     assert!(
         text.contains("plasmavmc user set") && text.contains("--ports"),

@@ -161,10 +161,6 @@ fn response_remedies(answer: &ErrorResponse) -> Vec<String> {
         // Servers of earlier versions name a command themselves.
         Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
         Code::Unauthenticated => LOGIN_HINT,
-        Code::PermissionDenied if answer.message.contains("expose port") && answer.message.contains("to grant it") => {
-            "an admin can grant it: plasmavmc user set NAME --role ROLE --only KEY=VALUE --ports PORTS, with all other \
-             limits that 'plasmavmc user list' shows"
-        }
         Code::PermissionDenied => "check your role: plasmavmc whoami; an admin can assign a different role",
         _ => return Vec::new(),
     };

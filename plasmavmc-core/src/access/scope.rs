@@ -375,7 +375,7 @@ fn check_granted_ports(
     };
     let port = exposed.port;
     let message = format!("user {user} is not allowed to expose port {port}{granted}: ask an admin to grant it");
-    Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
+    Err(rejection(Code::PermissionDenied, "PORT_NOT_GRANTED", message))
 }
 
 /// Refuses a new label that would charge the VM to another user, and show it to them as their own.

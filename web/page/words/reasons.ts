@@ -130,6 +130,7 @@ const WORDS: Record<string, string> = {
   POOL_NOT_EMPTY: 'The pool still contains volumes. Delete them first.',
   POOL_NOT_FOUND: 'This pool does not exist, or its hosts are offline.',
   POOL_NOT_MANAGED: 'This pool is defined in the configuration file of its hosts. Remove it there.',
+  PORT_NOT_GRANTED: 'Your limits do not allow this port. %',
   PROCESS_STUCK: 'The VM’s process does not exit, probably because its storage hangs. Check the pool.',
   PROGRAM_STILL_RUNS: 'The program did not finish in time, and may still be running in the guest.',
   'QEMU_FAILED VM_FAILED': 'The VM has failed. %',

@@ -245,7 +245,10 @@ fn a_limited_user_exposes_only_granted_ports_and_keeps_those_of_a_vm() {
         let charged = scope.charge_vm_quota(&view, vm_id(1), &wanted, Transaction::new());
         match (charged, refusal) {
             (Ok(_), None) => {}
-            (Err(refused), Some(words)) => assert!(refused.message.contains(words), "{}", refused.message),
+            (Err(refused), Some(words)) => {
+                assert_eq!(refused.reason, "PORT_NOT_GRANTED");
+                assert!(refused.message.contains(words), "{}", refused.message);
+            }
             (found, _) => panic!("port {port}: {found:?}"),
         }
     }
