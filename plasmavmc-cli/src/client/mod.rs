@@ -30,6 +30,9 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest pause between two rounds over all servers.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A store that restarts, as for new timings, is back within this time. After that, the user needs to hear why it is down.
+const STORE_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+const STORE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The servers that one command may use.
 #[derive(Debug)]
@@ -144,7 +147,7 @@ impl Client {
                 }
             }
             let left = self.response_timeout.saturating_sub(started.elapsed());
-            match retry_delay(&tried).filter(|pause| *pause < left) {
+            match retry_delay(&tried, started.elapsed()).filter(|pause| *pause < left) {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => {
                     return Err(Failure::NoServerAvailable {
@@ -242,9 +245,12 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     innermost.to_string()
 }
 
-/// Another round makes sense only if a server said when it can answer again.
-fn retry_delay(tried: &[FailedAttempt]) -> Option<Duration> {
+/// Another round makes sense only if a server said when it can answer again, or if its store may only be restarting.
+fn retry_delay(tried: &[FailedAttempt], waited: Duration) -> Option<Duration> {
     let delays = tried.iter().filter_map(|tried| match &tried.cause {
+        FailureCause::Unavailable(answer) if answer.reason == "STORE_UNAVAILABLE" => {
+            (waited < STORE_RESTART_TIMEOUT).then_some(STORE_RETRY_DELAY)
+        }
         FailureCause::Unavailable(answer) => answer.retry_after,
         _ => None,
     });

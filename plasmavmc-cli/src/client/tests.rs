@@ -184,6 +184,27 @@ async fn a_cluster_that_says_when_to_come_back_is_asked_again() {
 }
 
 #[tokio::test]
+async fn a_store_that_restarts_is_waited_for_but_not_one_that_stays_down() {
+    let details = ErrorDetails::with_error_info("STORE_UNAVAILABLE", "plasmavmc", []);
+    let status = Status::with_error_details(Code::Unavailable, "restarting with new timings", details);
+    let tried = [FailedAttempt {
+        server: "h1:50051".to_owned(),
+        cause: FailureCause::Unavailable(ErrorResponse::from_status(&status)),
+    }];
+    assert_eq!(retry_delay(&tried, STORE_RESTART_TIMEOUT), None);
+
+    let count = AtomicUsize::new(0);
+    let restarting = FakeServer::with_responses(move |_, _| match count.fetch_add(1, Ordering::Relaxed) {
+        0 => Err(status.clone()),
+        _ => single_response(&Vm::default()),
+    })
+    .await;
+    let client = client_of(&[&restarting.address], TIMEOUT);
+    client.call("stop", stop()).await.unwrap();
+    assert_eq!(restarting.requests::<StopVmRequest>("StopVm"), [stop(), stop()]);
+}
+
+#[tokio::test]
 async fn no_quorum_anywhere_is_said_with_its_reason() {
     let mut details =
         ErrorDetails::with_error_info("NO_QUORUM", "plasmavmc", [("remedy".to_owned(), "start h2".to_owned())]);
