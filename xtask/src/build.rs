@@ -1,7 +1,7 @@
 //! The one build that `demo`, `check`, `test`, `prove`, `torture`, `bench` and `sim` share.
 //!
 //! Cargo compiles a crate again for each set of features. So every command selects the whole workspace, and only the
-//! targets differ.
+//! targets differ. Only xtask itself is built alone, and its manifest asks for the same features.
 
 use std::process::Command;
 

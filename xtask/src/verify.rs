@@ -1,6 +1,7 @@
 //! `verify`: every check that changes no files. Runs all of them, so that one run shows every problem.
 
-use std::process::{Command, ExitCode};
+use std::collections::BTreeSet;
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Result, ensure};
 
@@ -27,6 +28,7 @@ pub fn check_rust(checkout: &Checkout) -> Result<()> {
     combine_results([
         check_format(checkout),
         tidy::check_and_report(checkout),
+        check_features(checkout),
         clippy(checkout),
     ])
 }
@@ -53,6 +55,36 @@ fn check_format(checkout: &Checkout) -> Result<()> {
         "cargo fmt --check (repair with `cargo fmt --all`)",
         &mut checkout.cargo(&["fmt", "--all", "--", "--check"]),
     )
+}
+
+/// Fails if xtask, which is built alone, compiles a crate that the build of the workspace has to compile again.
+fn check_features(checkout: &Checkout) -> Result<()> {
+    let alone = crates_with_features(checkout, "--package=xtask")?;
+    let shared = crates_with_features(checkout, "--workspace")?;
+    let twice: Vec<&String> = alone.difference(&shared).collect();
+    ensure!(
+        twice.is_empty(),
+        "these crates are compiled twice, because the workspace needs more of their features than xtask: {twice:?}. Add \
+         the missing ones to xtask/Cargo.toml; `cargo tree --workspace --edges features --invert NAME` shows them"
+    );
+    Ok(())
+}
+
+fn crates_with_features(checkout: &Checkout, selection: &str) -> Result<BTreeSet<String>> {
+    let mut tree = checkout.cargo(&[
+        "tree",
+        selection,
+        "--color=never",
+        "--prefix=none",
+        "--format={p} [{f}]",
+    ]);
+    let output = tree.stderr(Stdio::inherit()).output()?;
+    ensure!(output.status.success(), "cargo tree {selection}: {}", output.status);
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ok(text
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect())
 }
 
 fn clippy(checkout: &Checkout) -> Result<()> {
