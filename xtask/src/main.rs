@@ -76,6 +76,8 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
+    /// Build the programs of a host into target/debug, also the one for backups, which `demo` does not wait for
+    Build,
     /// Run `verify`, and all tests that start no cluster
     Check,
     /// Run what the CI runs: `check`, and a system test for each promise and each main path
@@ -214,6 +216,10 @@ fn run(command: Command) -> Result<ExitCode> {
     };
     match command {
         Command::Demo { check } => demo::run(&checkout, check),
+        Command::Build => {
+            let targets = build::Targets::Programs(&build::PRODUCT_BINARIES);
+            build::run(&checkout, Profile::Dev, targets).map(|()| ExitCode::SUCCESS)
+        }
         Command::Check => test::run(&checkout, Tier::Check, &[]),
         Command::Test { names } => test::run(&checkout, Tier::Test, &names),
         Command::Prove(options) => prove::run(&checkout, &options),

@@ -27,6 +27,7 @@ use crate::setup::{self, ToolGroup};
 use crate::{guest, needs};
 
 const VM: &str = "demo";
+const BACKUP_PROGRAM: &str = "plasmavmc-backup";
 /// Scripts for the guest: it fills the beginning of its disk, and reads that.
 const WRITE_DISK_SCRIPT: &str = "dd if=/dev/urandom of=/dev/vda bs=64k count=16 iflag=fullblock conv=fsync";
 const CHECKSUM_SCRIPT: &str = "dd if=/dev/vda bs=64k count=16 2>/dev/null | md5sum";
@@ -50,7 +51,7 @@ impl Programs {
         if let (Some(server), Some(guard), Some(cli)) = (server, guard, cli) {
             return Ok(Self { server, guard, cli });
         }
-        build::run(checkout, Profile::Dev, Targets::Programs(&build::PRODUCT_BINARIES))?;
+        build::run(checkout, Profile::Dev, Targets::Programs(&programs_to_build(checkout)))?;
         let binary = |name| checkout.binary(Profile::Dev, name);
         Ok(Self {
             server: binary("plasmavmc-server"),
@@ -58,6 +59,17 @@ impl Programs {
             cli: binary("plasmavmc"),
         })
     }
+}
+
+/// The program for backups has a quarter of all dependencies to itself, and the demo makes no backup. If it was built
+/// before, it has to match the server.
+fn programs_to_build(checkout: &Checkout) -> Vec<&'static str> {
+    let is_needed = |name: &&str| *name != BACKUP_PROGRAM || has_backup_program(checkout);
+    build::PRODUCT_BINARIES.into_iter().filter(is_needed).collect()
+}
+
+fn has_backup_program(checkout: &Checkout) -> bool {
+    checkout.binary(Profile::Dev, BACKUP_PROGRAM).is_file()
 }
 
 pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
@@ -261,5 +273,29 @@ fn print_next_steps(checkout: &Checkout, servers: &Servers) {
             servers.first_address()
         );
     }
+    if !has_backup_program(checkout) {
+        println!("\nBackups need one more program. Run `cargo xtask build` there, and wait a few minutes for it.");
+    }
     println!("\nLogs and state are in {}.", servers.directory().display());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_program_for_backups_is_only_kept_up_to_date() {
+        let directory = tempfile::tempdir().unwrap();
+        let checkout = Checkout {
+            root: directory.path().to_owned(),
+            target: directory.path().to_owned(),
+        };
+        assert_eq!(
+            programs_to_build(&checkout),
+            ["plasmavmc-server", "plasmavmc-guard", "plasmavmc"]
+        );
+        std::fs::create_dir(checkout.target.join("debug")).unwrap();
+        std::fs::write(checkout.binary(Profile::Dev, BACKUP_PROGRAM), "").unwrap();
+        assert_eq!(programs_to_build(&checkout), build::PRODUCT_BINARIES);
+    }
 }
