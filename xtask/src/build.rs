@@ -1,4 +1,4 @@
-//! The one build that `demo`, `check`, `test`, `prove`, `torture`, `bench` and `sim` share.
+//! The one build that `demo`, `check`, `test`, `extras`, `prove`, `torture`, `bench` and `sim` share.
 //!
 //! Cargo compiles a crate again for each set of features. So every command selects the whole workspace, and only the
 //! targets differ. Only xtask itself is built alone, and its manifest asks for the same features.

@@ -51,9 +51,10 @@ use crate::test::Tier;
     after_help = "Start here:\n  \
                   cargo xtask demo    three hosts on this machine, and a VM that survives the loss of its host\n  \
                   cargo xtask check   while you work: lints, and the tests that start no cluster\n  \
-                  cargo xtask test    before a push, and in the CI: that, and clusters\n  \
+                  cargo xtask test    the tests, with clusters and power cuts\n  \
+                  cargo xtask extras  the rest of the CI: lints, and the tests with Debian, Ceph or a browser\n  \
                   cargo xtask prove   before a release: tortures, simulations, slow tests, benchmarks\n\n\
-                  Exit status: 0 done, 1 failed, 2 wrong usage. check and test end with that of nextest: \
+                  Exit status: 0 done, 1 failed, 2 wrong usage. check, test and extras end with that of nextest: \
                   100 if a test failed, 4 if no test has the name."
 )]
 struct Cli {
@@ -80,18 +81,20 @@ enum Command {
     Build,
     /// Run `verify`, and all tests that start no cluster
     Check,
-    /// Run what the CI runs: `check`, and a system test for each promise and each main path
+    /// Run the unit tests, and a system test for each promise and each main path
     #[command(
-        long_about = "Runs `check`, and the system tests that are not in a module `slow`. It installs what is missing, \
+        long_about = "Runs all tests but those of `extras` and those in a module `slow`. It installs what is missing, \
                       and needs root or sudo. The last lines are the summary of the test runner, cargo-nextest, which \
                       ends tests that hang and never retries one."
     )]
     Test {
-        /// Run only the tests whose names contain one of these, also slow ones, and skip `verify`. Examples: agent_gate,
-        /// cluster::failover, cluster/failover.rs
+        /// Run only the tests whose names contain one of these, also slow ones and those of `extras`. Examples:
+        /// agent_gate, cluster::failover, cluster/failover.rs
         #[arg(value_name = "NAME")]
         names: Vec<String>,
     },
+    /// Run what the CI runs besides `test`: `verify`, and the tests that need the package, Debian, Ceph or a browser
+    Extras,
     /// Run tortures, simulations, slow tests and benchmarks, and check their bars; the last line is one JSON object
     #[command(
         after_help = "tests/proofs.toml has the command and the bars of each kind. The times are those of two cores; \
@@ -222,6 +225,7 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Check => test::run(&checkout, Tier::Check, &[]),
         Command::Test { names } => test::run(&checkout, Tier::Test, &names),
+        Command::Extras => test::run(&checkout, Tier::Extras, &[]),
         Command::Prove(options) => prove::run(&checkout, &options),
         Command::Verify => verify::run(&checkout),
         Command::Web => web::run(&checkout),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use crate::checkout::{Checkout, Profile};
 use crate::{build, package, setup};
@@ -64,6 +65,21 @@ impl<'a> Nextest<'a> {
         command
     }
 
+    /// Whether a test that the profile leaves out contains one of these names.
+    pub fn has_tests_outside(&self, profile: &str, names: &[String]) -> Result<bool> {
+        let mut list = Command::new(&self.program);
+        list.args(["nextest", "list", "--profile", profile, "--message-format=json"])
+            .args(["--ignore-default-filter", "-E", "not default()"])
+            .arg("--cargo-metadata")
+            .arg(&self.metadata)
+            .arg("--binaries-metadata")
+            .arg(&self.binaries)
+            .args(names)
+            .current_dir(&self.checkout.root);
+        let listed: Value = serde_json::from_slice(&capture_output(list)?).context("cannot read the list of tests")?;
+        Ok(has_matches(&listed))
+    }
+
     /// Where a run with this profile records its tests. nextest ignores a target directory in another place.
     pub fn junit_path(&self, profile: &str) -> PathBuf {
         self.checkout
@@ -80,11 +96,22 @@ fn threads() -> usize {
     std::thread::available_parallelism().map_or(2, |cores| cores.get() + cores.get().div_ceil(2))
 }
 
-fn save_output(mut command: Command, file: &Path) -> Result<()> {
+/// Whether a list of nextest has a test that its filters select.
+fn has_matches(listed: &Value) -> bool {
+    let suites = listed["rust-suites"].as_object().into_iter().flatten();
+    let mut tests = suites.filter_map(|(_, suite)| suite["testcases"].as_object()).flatten();
+    tests.any(|(_, test)| test["filter-match"]["status"] == "matches")
+}
+
+fn capture_output(mut command: Command) -> Result<Vec<u8>> {
     let output = command.stderr(Stdio::inherit()).output();
     let output = output.with_context(|| format!("cannot start {}", command.get_program().display()))?;
     ensure!(output.status.success(), "cannot list the tests: {}", output.status);
-    std::fs::write(file, output.stdout).with_context(|| format!("cannot write {}", file.display()))
+    Ok(output.stdout)
+}
+
+fn save_output(command: Command, file: &Path) -> Result<()> {
+    std::fs::write(file, capture_output(command)?).with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Reads a record. Returns the number of tests that passed, and the names of the others.
@@ -104,6 +131,15 @@ pub fn parse_junit(junit: &str) -> (u64, Vec<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_list_also_has_the_tests_that_do_not_match() {
+        for (status, expected) in [("matches", true), ("mismatch", false)] {
+            let test = serde_json::json!({ "filter-match": { "status": status } });
+            let listed = serde_json::json!({ "rust-suites": { "system": { "testcases": { "page": test } } } });
+            assert_eq!(has_matches(&listed), expected);
+        }
+    }
 
     #[test]
     fn a_record_names_the_tests_that_failed() {

@@ -1,4 +1,4 @@
-//! `check` and `test`, the two tiers that run before a push. The CI runs `test`.
+//! `check`, `test` and `extras`, the tiers that run before a push. The CI runs the last two.
 
 use std::process::ExitCode;
 
@@ -15,32 +15,57 @@ use crate::{step, verify};
 /// Pools refuse to fill their file system, and several tests with disks run at a time.
 const MIN_FREE_GIB: u64 = 4;
 
+/// What the tests of `extras` and the slow ones need besides the package. It takes many minutes to get.
+const EXTRA_NEEDS: [Prerequisite; 3] = [Prerequisite::Browser, Prerequisite::Ceph, Prerequisite::Debian];
+
 /// Each has a profile of the same name in `.config/nextest.toml`, which selects its tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tier {
     Check,
     Test,
+    Extras,
 }
 
-/// With `names`, runs only the tests that contain one of them, from any tier, and no static checks.
+/// With `names`, runs only the tests that contain one of them, from any tier.
 pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode> {
     let root = RootAccess::require()?;
-    let (profile, needs): (_, &[Prerequisite]) = match tier {
-        Tier::Check => ("check", &[Prerequisite::Lab, Prerequisite::Nextest]),
-        Tier::Test => (
-            "test",
-            &[
-                Prerequisite::Lab,
-                Prerequisite::Nextest,
-                Prerequisite::Browser,
-                Prerequisite::Ceph,
-                Prerequisite::Debian,
-            ],
-        ),
+    let profile = match tier {
+        Tier::Check => "check",
+        Tier::Test => "test",
+        Tier::Extras => "extras",
     };
-    let verifies = names.is_empty();
+    prepare(checkout, tier)?;
+    let mut nextest = Nextest::prepare(checkout, Profile::Dev)?;
+    let names: Vec<String> = names.iter().map(|name| as_module_path(name)).collect();
+    if tier == Tier::Extras || (!names.is_empty() && nextest.has_tests_outside(profile, &names)?) {
+        needs::ensure(checkout, &EXTRA_NEEDS)?;
+        nextest.build_package()?;
+    }
+    check_free_space(&std::env::temp_dir(), MIN_FREE_GIB)?;
+    step::announce(&format!(
+        "run the tests; their times go to target/nextest/{profile}/junit.xml"
+    ));
+    let mut runner = nextest.command(profile);
+    if !names.is_empty() {
+        runner.args(["--ignore-default-filter", "--no-tests=fail"]).args(&names);
+    }
+    root.run_final_command(runner, checkout)
+}
+
+/// Installs and builds what a tier needs, and runs its static checks.
+fn prepare(checkout: &Checkout, tier: Tier) -> Result<()> {
+    let verifies = tier != Tier::Test;
     needs::install_while_compiling(
-        || setup::ensure_tools(checkout, ToolGroup::Verify).and_then(|()| needs::ensure(checkout, needs)),
+        || {
+            needs::ensure(checkout, &[Prerequisite::Lab, Prerequisite::Nextest])?;
+            if verifies {
+                setup::ensure_tools(checkout, ToolGroup::Verify)?;
+            }
+            if tier == Tier::Extras {
+                needs::ensure(checkout, &EXTRA_NEEDS)?;
+            }
+            Ok(())
+        },
         || {
             if verifies {
                 verify::check_rust(checkout)?;
@@ -51,23 +76,10 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
     if verifies {
         verify::check_deps_and_web(checkout)?;
     }
-    if verifies && tier == Tier::Check {
+    if tier == Tier::Check {
         verify::check_advisories(checkout)?;
     }
-    let mut nextest = Nextest::prepare(checkout, Profile::Dev)?;
-    if tier == Tier::Test {
-        nextest.build_package()?;
-    }
-    check_free_space(&std::env::temp_dir(), MIN_FREE_GIB)?;
-    step::announce(&format!(
-        "run the tests; their times go to target/nextest/{profile}/junit.xml"
-    ));
-    let mut runner = nextest.command(profile);
-    if !verifies {
-        runner.args(["--ignore-default-filter", "--no-tests=fail"]);
-        runner.args(names.iter().map(|name| as_module_path(name)));
-    }
-    root.run_final_command(runner, checkout)
+    Ok(())
 }
 
 fn check_free_space(directory: &std::path::Path, needed_gib: u64) -> Result<()> {

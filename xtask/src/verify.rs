@@ -95,7 +95,7 @@ fn clippy(checkout: &Checkout) -> Result<()> {
     )
 }
 
-/// Looks for known flaws in the dependencies. Their database changes independently of us, so this is not part of `test`,
+/// Looks for known flaws in the dependencies. Their database changes independently of us, so this is not part of the CI,
 /// which must give the same result tomorrow.
 pub fn check_advisories(checkout: &Checkout) -> Result<()> {
     let deny = setup::CARGO_DENY.find(checkout)?;
