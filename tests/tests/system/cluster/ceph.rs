@@ -1,10 +1,13 @@
-//! Pools in Ceph. `torture shared` has the faults, and the matrix the other actions.
+//! Pools in Ceph. `torture walk` has the other actions, and faults.
+
+mod failover;
 
 use anyhow::{Result, ensure};
 use plasmavmc_tests::lab::ceph::CephLab;
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
-use plasmavmc_tests::shared::ceph::{CephCluster, Fault};
 use plasmavmc_tests::snapshots::run_script;
+
+use self::failover::CephCluster;
 
 fn with_ceph(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster, &CephLab) -> Result<()> + Send) {
     let cluster = NamespaceCluster::build_rebootable(hosts).unwrap();
@@ -19,11 +22,11 @@ fn with_ceph(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster, &CephLab) -
 #[test]
 fn a_migration_is_not_blocklisted_and_a_qemu_that_has_lost_its_vm_is() {
     with_ceph(3, async |cluster, ceph| {
-        let mut lab = CephCluster::start(cluster, ceph, 1).await?;
+        let mut lab = CephCluster::start(cluster, ceph).await?;
         run_script(cluster, 0, "plasmavmc vm migrate db").await?;
         lab.until_settled().await?;
         ensure!(ceph.blocklist()?.is_empty());
-        lab.inject(Fault::GuardDisabled).await?;
+        lab.fail_over_without_guard().await?;
         let said = lab.journal.summary();
         ensure!(said.boots == 2 && said.lost == 0 && said.faults.is_empty(), "{said:?}");
         ensure!(ceph.blocklist()?.len() == 1);

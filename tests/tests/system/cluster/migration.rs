@@ -1,5 +1,7 @@
 //! Running VMs move between three hosts.
 
+mod failpoints;
+
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;

@@ -9,6 +9,7 @@ mod devices;
 mod disk_move;
 mod environments;
 mod failover;
+mod firmware;
 mod found_again;
 mod guests;
 mod health;

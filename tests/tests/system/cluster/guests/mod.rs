@@ -1,6 +1,7 @@
 //! What happens inside of a guest, through the server of another host.
 
 pub mod agent_gate;
+mod shutdown;
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Output, Stdio};

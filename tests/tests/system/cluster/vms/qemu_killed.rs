@@ -101,4 +101,26 @@ mod slow {
             cluster.until_no_leftovers(&client, SOON).await
         });
     }
+
+    /// The median counts, because other tests run beside this one.
+    #[test]
+    fn every_server_knows_within_a_second_that_a_qemu_was_killed() {
+        with_cluster(3, |cluster| async move {
+            let clients = [cluster.client(0)?, cluster.client(1)?, cluster.client(2)?];
+            let mut times = Vec::new();
+            for number in 0..5 {
+                let request = bare_vm_request(&format!("vm-{number}"));
+                let vm = clients[0].create_running(request).await?;
+                let killed = kill(only_qemu(&cluster, &vm)?)?;
+                for client in &clients {
+                    let is_known = |seen: &Vm| seen.state() != State::Running || seen.pid != vm.pid;
+                    client.until_vm(&vm.id, "the death of its QEMU", SOON, is_known).await?;
+                }
+                times.push(killed.elapsed());
+            }
+            times.sort_unstable();
+            ensure!(times[times.len() / 2].as_millis() <= 1000, "{times:?}");
+            Ok(())
+        });
+    }
 }
