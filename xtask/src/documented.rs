@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::Parser;
 use clap::error::ErrorKind;
 
-use crate::catalog::KINDS;
+use crate::catalog::{SEED, cases};
 use crate::checkout::{Checkout, Profile};
 use crate::{Cli, remote, tidy};
 
@@ -98,7 +98,7 @@ fn commands_kinds_and_options_that_do_not_exist_are_found() {
     for line in [
         "nothing",
         "test --nothing",
-        "prove ha\nnothing",
+        "prove kv\nnothing",
         "torture nothing",
         "bench disk --nothing",
         "sim nothing",
@@ -114,14 +114,10 @@ fn commands_kinds_and_options_that_do_not_exist_are_found() {
 #[test]
 fn every_proof_runs_a_command_that_exists() {
     let checkout = Checkout::find().unwrap();
-    for kind in KINDS.iter().filter(|kind| kind.nextest_profile().is_none()) {
-        for line in kind.quick.iter().chain([&kind.run]) {
-            assert_eq!(
-                check_command_exists(&checkout, &line.split(' ').collect::<Vec<_>>()),
-                Ok(()),
-                "{line}"
-            );
-        }
+    for case in cases().filter(|case| !case.is_tests()) {
+        let line = case.run.replace(SEED, "1");
+        let words: Vec<&str> = line.split(' ').collect();
+        assert_eq!(check_command_exists(&checkout, &words), Ok(()), "{line}");
     }
 }
 
@@ -139,7 +135,7 @@ fn every_torture_and_benchmark_is_a_proof() {
         let names: Vec<&str> = names.filter(|name| !["", "help", "lab"].contains(name)).collect();
         assert!(names.len() > 5, "{help}");
         for name in names {
-            let is_declared = KINDS.iter().any(|kind| kind.runs_command(command, name));
+            let is_declared = cases().any(|case| case.runs_command(command, name));
             assert!(is_declared, "add `{command} {name}` to tests/proofs.toml");
         }
     }

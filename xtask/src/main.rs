@@ -53,7 +53,7 @@ use crate::test::Tier;
                   cargo xtask check   while you work: lints, and the tests that start no cluster\n  \
                   cargo xtask test    the tests, with clusters and power cuts\n  \
                   cargo xtask extras  the rest of the CI: lints, and the tests with Debian, Ceph or a browser\n  \
-                  cargo xtask prove   before a release: tortures, simulations, slow tests, benchmarks\n\n\
+                  cargo xtask prove   after a larger change: tortures, simulations, slow tests, benchmarks\n\n\
                   Exit status: 0 done, 1 failed, 2 wrong usage. check, test and extras end with that of nextest: \
                   100 if a test failed, 4 if no test has the name."
 )]
@@ -97,15 +97,16 @@ enum Command {
     Extras,
     /// Run tortures, simulations, slow tests and benchmarks, and check their bars; the last line is one JSON object
     #[command(
-        after_help = "tests/proofs.toml has the command and the bars of each kind. The times are those of two cores; \
-                      all kinds together take about two and a half hours. A bar is a limit that fails the kind if it is \
-                      missed. A short form is not held to the bars that ask for an amount of work.\n\n\
+        after_help = "A kind consists of cases, and tests/proofs.toml has the command and the bars of each. A bar is a \
+                      limit that fails the case if it is missed. A result is saved when its case ends. A case that has \
+                      passed on the same code is not run again, so an interrupted command goes on where it was. A case \
+                      gets a new seed each time, except that one which has failed keeps its seed until it passes.\n\n\
                       The JSON object has `commit`, `dirty`, `build`, and the counts `passed` and `failed`. The keys of a \
-                      single kind stand beside them; several kinds stand under their names. Each kind also has `reasons`, \
-                      why it failed, and `missed_goals`, which do not fail it. The exit status is 0 only if all bars \
-                      hold.\n\n\
-                      Examples:\n  cargo xtask prove --quick\n  cargo xtask prove ha disks --record\n  \
-                      cargo xtask prove bench-disk --release"
+                      single case stand beside them; several cases stand under their names. Each case also has `reasons`, \
+                      why it failed, and `missed_goals`, which do not fail it. The exit status is 0 only if no selected \
+                      case has failed in its latest run.\n\n\
+                      Examples:\n  cargo xtask prove --for 30m\n  cargo xtask prove --status\n  \
+                      cargo xtask prove store failpoints --record\n  cargo xtask prove bench-disk --release"
     )]
     Prove(prove::Options),
     /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page, the manual

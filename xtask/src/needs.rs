@@ -29,6 +29,8 @@ pub enum Prerequisite {
     /// An apt repository with the release, signed by a trial key.
     Release,
     Libvirt,
+    /// The built manual, for servers to serve.
+    Manual,
     Nextest,
 }
 
@@ -48,6 +50,7 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         Prerequisite::Browser => setup::ensure_tools(checkout, ToolGroup::Browser),
         Prerequisite::Ceph => setup::ensure_tools(checkout, ToolGroup::Ceph),
         Prerequisite::Libvirt => setup::ensure_tools(checkout, ToolGroup::Libvirt),
+        Prerequisite::Manual => crate::manual::build(checkout).map(drop),
         Prerequisite::Nextest => setup::ensure_tools(checkout, ToolGroup::Nextest),
     })
 }

@@ -1,133 +1,219 @@
-//! `prove`: runs the kinds of `tests/proofs.toml`, checks their bars, and records their figures.
+//! `prove`: runs the cases of `tests/proofs.toml`, checks their bars, and records their figures.
 //!
 //! ```text
-//!   tests/proofs.toml --> run (a program, or nextest) --> Outcome --> the last line of stdout
-//!                                                            +--record--> docs/proofs.json --> docs/BENCHMARKS.md
+//!   tests/proofs.toml --> status --> run (a program, or nextest) --> outcome --> target/prove/CASE.json
+//!                           ^                                                      +--record--> docs/proofs.json
+//!                           +------------------- the latest results ---------------+            docs/BENCHMARKS.md
 //! ```
-//! Must never: count a kind as passed that printed no result, or record a quick run.
+//! Must never: count a case as passed that printed no result, or as failed because it was interrupted.
 
 mod outcome;
 mod record;
 mod run;
+mod status;
+#[cfg(test)]
+mod tests;
 
+use std::cmp::Reverse;
 use std::path::Path;
-use std::process::{Command, ExitCode};
-use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::build::{self, Targets};
-use crate::catalog::{KINDS, ProofKind};
+use crate::catalog::{self, Case, KINDS, Kind};
 use crate::checkout::{Checkout, Profile};
+use crate::deadline::Interrupt;
 use crate::needs::{self, Prerequisite};
 use crate::nextest::Nextest;
 use crate::root::RootAccess;
 use crate::step;
-use outcome::Provenance;
+use outcome::JsonObject;
+use record::Results;
+use status::{Entry, Provenance, profile_of};
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// What to prove; without any, everything
-    #[arg(value_name = "KIND", value_parser = kind_names())]
-    kinds: Vec<String>,
-    /// Run the short form of each kind. Without KIND, leave out the kinds that have none
-    #[arg(long, conflicts_with = "record")]
-    quick: bool,
-    /// Replace the result of each kind in docs/proofs.json, also if it fails, and write the tables of
+    /// Kinds, or cases as `--status` lists them. Without any: the default kinds, at most 90 minutes on two cores
+    #[arg(value_name = "KIND|CASE", value_parser = known_names())]
+    names: Vec<String>,
+    /// Add real kernels, real sizes, the long examples and the other benchmarks, which take hours
+    #[arg(long, conflicts_with = "names")]
+    all: bool,
+    /// Run what has failed, is missing or is oldest, as far as it fits into this time after the build: 30m, 2h
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_time)]
+    budget: Option<Duration>,
+    /// Also run the cases that have passed on this code
+    #[arg(long)]
+    again: bool,
+    /// Replace the result of each case in docs/proofs.json, also if it fails, and write the tables of
     /// docs/BENCHMARKS.md and of the runbooks. Commit first: otherwise the results are marked as measured with changes
     #[arg(long)]
     record: bool,
     /// Use an optimised build instead of the build of the tests
     #[arg(long)]
     release: bool,
+    /// Run nothing: show whether each case has passed, has failed or is missing, and how many commits ago
+    #[arg(long, conflicts_with_all = ["budget", "again", "record"])]
+    status: bool,
     /// Run nothing: only write the tables again, after a change in tests/proofs.toml
     #[arg(long, exclusive = true)]
     tables: bool,
 }
 
-fn kind_names() -> PossibleValuesParser {
-    let value = |kind: &'static ProofKind| {
-        let quick = if kind.quick.is_some() {
-            ", less with --quick"
-        } else {
-            ""
-        };
-        PossibleValue::new(kind.name.as_str()).help(format!("{} (about {} min{quick})", kind.about, kind.minutes))
-    };
-    PossibleValuesParser::new(KINDS.iter().map(value))
+fn known_names() -> PossibleValuesParser {
+    let kinds = KINDS.iter().map(|kind| {
+        let when = if kind.only_with_all { " (with --all)" } else { "" };
+        PossibleValue::new(kind.name.as_str()).help(format!("{}{when}", kind.about))
+    });
+    let cases = catalog::cases().map(|case| PossibleValue::new(case.name.as_str()).hide(true));
+    PossibleValuesParser::new(kinds.chain(cases))
+}
+
+fn parse_time(text: &str) -> Result<Duration, &'static str> {
+    let with_unit = |(unit, seconds)| Some(u64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds);
+    let seconds = [('m', 60), ('h', 3600)].into_iter().find_map(with_unit);
+    seconds
+        .map(Duration::from_secs)
+        .ok_or("write minutes or hours, such as 30m or 2h")
 }
 
 impl Options {
-    fn selects_kind(&self, kind: &ProofKind) -> bool {
-        if self.kinds.is_empty() {
-            !self.quick || kind.quick.is_some()
-        } else {
-            self.kinds.contains(&kind.name)
+    fn profile(&self) -> Profile {
+        Profile::from_release_flag(self.release)
+    }
+
+    fn selected(&self) -> Vec<(&'static Kind, &'static Case)> {
+        let cases = KINDS
+            .iter()
+            .flat_map(|kind| kind.cases.iter().map(move |case| (kind, case)));
+        let is_selected = |(kind, case): &(&Kind, &Case)| match &self.names[..] {
+            [] => self.all || self.status || !kind.only_with_all,
+            names => names.contains(&kind.name) || names.contains(&case.name),
+        };
+        cases.filter(is_selected).collect()
+    }
+
+    /// What is to be run, in its order.
+    fn queue(&self, entries: &[Entry]) -> Vec<Entry> {
+        let mut queue = entries.to_vec();
+        queue.retain(|entry| self.again || !entry.is_proven());
+        // The longest first, so that no processor is idle at the end.
+        queue.sort_by_key(|entry| (entry.case.alone, Reverse(entry.case.minutes)));
+        if let Some(budget) = self.budget {
+            queue.retain(|entry| entry.estimate() <= budget);
+            queue.sort_by_key(Entry::urgency);
         }
+        queue
     }
 }
 
 pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
     if options.tables {
-        record::write_tables(&checkout.root)?;
+        record::save_results(&checkout.root, Results::new())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let kinds: Vec<&ProofKind> = KINDS.iter().filter(|kind| options.selects_kind(kind)).collect();
-    let profile = Profile::from_release_flag(options.release);
-    let mut origin = provenance(checkout, profile, options.quick)?;
-    let runner = prepare_runner(checkout, profile, &kinds, options)?;
-    let programs = checkout.binary(profile, "");
-    let built = last_build_time(&programs);
-    let mut outcomes = Vec::new();
-    runner
-        .root
-        .with_ownership_restored(&checkout.output_dirs(), |is_interrupted| {
-            runner.run_all(&kinds, |kind, outcome| {
-                ensure!(!is_interrupted.load(Ordering::Relaxed), "interrupted");
-                step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
-                // Each kind starts the programs that are there at that moment.
-                origin.dirty |= last_build_time(&programs) != built;
-                origin.build = build_name(runner.profile_of(kind));
-                if options.record {
-                    // At once, so that an interrupted run keeps what it has.
-                    record::save_result(&checkout.root, &kind.name, origin.annotate_result(outcome.to_json()))?;
-                    let changes = if origin.dirty {
-                        ", marked as measured with changes"
-                    } else {
-                        ""
-                    };
-                    eprintln!(
-                        "    recorded in {} and {}{changes}",
-                        record::RESULTS_FILE,
-                        record::TABLES_FILE
-                    );
-                }
-                outcomes.push((kind.name.as_str(), outcome));
-                Ok(())
-            })
-        })?;
-    let failed: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.failed > 0).collect();
-    for (name, outcome) in failed.iter().filter(|_| outcomes.len() > 1) {
-        eprintln!("{name}: {}", outcome.verdict());
+    let mut origin = Provenance::of(&checkout.root);
+    let load = |origin: &_| status::load(checkout, &options.selected(), origin, options.profile());
+    let entries = load(&origin)?;
+    if options.status {
+        print!("{}", status::render_table(&entries));
+        return Ok(ExitCode::SUCCESS);
     }
-    println!("{}", origin.annotate_result(outcome::summary(&outcomes)));
-    Ok(if failed.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    let queue = options.queue(&entries);
+    let mut results = proven_results(&entries, &origin, options.profile());
+    if !results.is_empty() && !options.again {
+        step::announce(&format!(
+            "passed on this code, and run only with --again: {} of {}",
+            results.len(),
+            entries.len()
+        ));
+    }
+    if options.record {
+        record::save_results(&checkout.root, results.clone())?;
+    }
+    if !queue.is_empty() {
+        run_queue(checkout, options, queue, &mut origin, &mut results)?;
+    }
+    let entries = load(&Provenance::of(&checkout.root))?;
+    eprint!("{}", status::render_table(&entries));
+    for entry in entries.iter().filter(|entry| entry.has_failed()) {
+        eprintln!("{}", how_to_repeat(entry));
+    }
+    let results: Vec<_> = results.iter().map(|(name, result)| (name.as_str(), result)).collect();
+    let summary = outcome::summary(origin.annotate(JsonObject::new(), options.profile()), &results);
+    println!("{}", serde_json::to_string(&summary)?);
+    Ok(ExitCode::from(u8::from(entries.iter().any(Entry::has_failed))))
 }
 
-/// Installs and builds what the kinds need.
-fn prepare_runner<'a>(
-    checkout: &'a Checkout,
-    profile: Profile,
-    kinds: &[&ProofKind],
+/// They hold for the present commit too, because it has the same code.
+fn proven_results(entries: &[Entry], origin: &Provenance, profile: Profile) -> Results {
+    let result = |entry: &Entry| {
+        let mut result = entry.result.clone().filter(|_| entry.is_proven())?;
+        if result.get("dirty") != Some(&false.into()) {
+            result = origin.annotate(result, profile_of(entry.case, profile));
+        }
+        Some((entry.case.name.clone(), result))
+    };
+    entries.iter().filter_map(result).collect()
+}
+
+fn how_to_repeat(entry: &Entry) -> String {
+    let name = &entry.case.name;
+    let directly = if entry.case.is_tests() {
+        "test NAME".to_owned()
+    } else {
+        entry.command()
+    };
+    format!("To repeat {name}: `cargo xtask prove {name}`, or `cargo xtask {directly}`")
+}
+
+fn run_queue(
+    checkout: &Checkout,
     options: &Options,
-) -> Result<run::Runner<'a>> {
-    let mut needs: Vec<Prerequisite> = kinds.iter().flat_map(|kind| kind.needs()).collect();
+    mut queue: Vec<Entry>,
+    origin: &mut Provenance,
+    results: &mut Results,
+) -> Result<()> {
+    let runner = prepare_runner(checkout, &queue, options)?;
+    let programs = checkout.binary(runner.profile, "");
+    let built = last_build_time(&programs);
+    let mut save = |entry: &Entry, outcome: outcome::ProofOutcome| {
+        let name = &entry.case.name;
+        step::announce(&format!("{name}: {}", outcome.verdict()));
+        // Each case starts the programs, and reads the scripts, that are there at that moment.
+        let is_rebuilt = last_build_time(&programs) != built;
+        origin.dirty |= is_rebuilt;
+        if is_rebuilt || status::hash_code(&checkout.root) != origin.code {
+            origin.code = None;
+        }
+        let result = origin.annotate(outcome.to_json(), profile_of(entry.case, runner.profile));
+        let result = entry.save(checkout, result)?;
+        if options.record {
+            record::save_results(&checkout.root, [(name.clone(), result.clone())].into())?;
+            let changes = if origin.dirty {
+                ", marked as measured with changes"
+            } else {
+                ""
+            };
+            eprintln!("    recorded in {}{changes}", record::RESULTS_FILE);
+        }
+        if outcome.failed > 0 {
+            eprintln!("    {}", how_to_repeat(entry));
+        }
+        results.insert(name.clone(), result);
+        Ok(())
+    };
+    let run_all = |_: &_| runner.run_all(&mut queue, options.budget.unwrap_or(Duration::MAX), &mut save);
+    runner.root.with_ownership_restored(&checkout.output_dirs(), run_all)
+}
+
+/// Installs and builds what the cases need.
+fn prepare_runner<'a>(checkout: &'a Checkout, queue: &[Entry], options: &Options) -> Result<run::Runner<'a>> {
+    let profile = options.profile();
+    let mut needs: Vec<Prerequisite> = queue.iter().flat_map(|entry| entry.case.needs()).collect();
     needs.sort();
     needs.dedup();
     // Simulations need no privileges.
@@ -148,18 +234,19 @@ fn prepare_runner<'a>(
     )?;
     let mut nextest = has_tests.then(|| Nextest::prepare(checkout, profile)).transpose()?;
     nextest.iter_mut().try_for_each(Nextest::build_package)?;
-    let runner = run::Runner {
+    if queue.iter().any(|entry| profile_of(entry.case, profile) != profile) {
+        build::run(checkout, Profile::Release, Targets::AllPrograms)?;
+    }
+    let directory = status::results_dir(checkout);
+    std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    Ok(run::Runner {
         checkout,
         profile,
         root,
         nextest,
-        quick: options.quick,
+        interrupt: Interrupt::install()?,
         record: options.record,
-    };
-    if kinds.iter().any(|kind| runner.profile_of(kind) != profile) {
-        build::run(checkout, Profile::Release, Targets::AllPrograms)?;
-    }
-    Ok(runner)
+    })
 }
 
 /// When a program of the project in this directory was last linked.
@@ -170,93 +257,4 @@ fn last_build_time(directory: &Path) -> Option<SystemTime> {
         .filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
         .filter_map(|entry| entry.metadata().ok()?.modified().ok())
         .max()
-}
-
-/// The output of git, if it succeeds. A source archive has no repository.
-fn git(root: &Path, arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").current_dir(root).args(arguments).output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    output.status.success().then(|| text.trim().to_owned())
-}
-
-/// Whether the checkout differs from its commit in more than what `--record` writes.
-fn is_dirty(root: &Path) -> bool {
-    let [results, tables] = [record::RESULTS_FILE, record::TABLES_FILE].map(|file| format!(":!{file}"));
-    let files = ["status", "--porcelain", "--", ".", &results, &tables, ":!runbooks/*.md"];
-    // It also writes the tables of the runbooks. Their commands are tested, so any other line counts.
-    let runbooks = ["diff", "HEAD", "--ignore-matching-lines=^[|]", "--", "runbooks"];
-    [&files[..], &runbooks]
-        .iter()
-        .any(|arguments| git(root, arguments).as_deref() != Some(""))
-}
-
-fn build_name(profile: Profile) -> &'static str {
-    if profile == Profile::Release { "release" } else { "test" }
-}
-
-fn provenance(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Provenance> {
-    Ok(Provenance {
-        commit: git(&checkout.root, &["rev-parse", "HEAD"]),
-        dirty: is_dirty(&checkout.root),
-        build: build_name(profile),
-        quick,
-        cores: std::thread::available_parallelism()
-            .context("cannot count the processors")?
-            .get(),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs::File;
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn only_what_is_recorded_may_differ_from_the_commit() {
-        let directory = tempfile::tempdir().unwrap();
-        let root = directory.path();
-        let write = |file: &str, text| {
-            let path = root.join(file);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        };
-        write("runbooks/a.md", "command\n| 1 s |\n");
-        assert!(is_dirty(root));
-        for command in [
-            "init",
-            "add .",
-            "-c user.name=test -c user.email=test -c commit.gpgSign=false commit --no-verify -m test",
-        ] {
-            git(root, &command.split(' ').collect::<Vec<_>>()).unwrap();
-        }
-        write("runbooks/a.md", "command\n| 2 s |\n");
-        write(record::RESULTS_FILE, "{}");
-        assert!(!is_dirty(root));
-        write("runbooks/a.md", "another command\n| 2 s |\n");
-        assert!(is_dirty(root));
-        write("runbooks/a.md", "command\n| 2 s |\n");
-        write("main.rs", "");
-        assert!(is_dirty(root));
-    }
-
-    #[test]
-    fn only_a_new_program_counts_as_a_new_build() {
-        let directory = tempfile::tempdir().unwrap();
-        let write = |name, second| {
-            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
-            File::create(directory.path().join(name))
-                .unwrap()
-                .set_modified(time)
-                .unwrap();
-            Some(time)
-        };
-        let built = write("plasmavmc-server", 1);
-        write("test-binaries.json", 2);
-        write(".cargo-lock", 2);
-        assert_eq!(last_build_time(directory.path()), built);
-        let rebuilt = write("plasmavmc-guard", 3);
-        assert_eq!(last_build_time(directory.path()), rebuilt);
-    }
 }

@@ -1,46 +1,57 @@
-//! Keeps the latest result of each kind, and generates the tables of the documentation from them.
+//! Keeps the latest result of each case, and generates the tables of the documentation from them.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::outcome::{JsonObject, metric_value};
-use crate::catalog::{KINDS, Metric, ProofKind};
+use crate::catalog::{Case, Metric, cases};
 
 pub const RESULTS_FILE: &str = "docs/proofs.json";
 pub const TABLES_FILE: &str = "docs/BENCHMARKS.md";
 const END_MARKER: &str = "<!-- end -->";
 
-type Results = BTreeMap<String, JsonObject>;
+pub type Results = BTreeMap<String, JsonObject>;
 
-/// Replaces the result of one kind, whether it passed or not.
-pub fn save_result(root: &Path, kind: &str, result: Value) -> Result<()> {
+/// Replaces the results of these cases, whether they passed or not.
+pub fn save_results(root: &Path, new: Results) -> Result<()> {
     let mut results = read_results(root)?;
-    results.insert(kind.to_owned(), serde_json::from_value(result)?);
-    let text = serde_json::to_string_pretty(&results)? + "\n";
-    std::fs::write(root.join(RESULTS_FILE), text).with_context(|| format!("cannot write {RESULTS_FILE}"))?;
-    write_tables(root)
+    results.extend(new);
+    replace_file(
+        &root.join(RESULTS_FILE),
+        &(serde_json::to_string_pretty(&results)? + "\n"),
+    )?;
+    replace_file(&root.join(TABLES_FILE), &render_document(root)?)
 }
 
-pub fn write_tables(root: &Path) -> Result<()> {
-    std::fs::write(root.join(TABLES_FILE), render_document(root)?)
-        .with_context(|| format!("cannot write {TABLES_FILE}"))
+/// Whenever this program is killed, the file has its old content or the new one.
+pub fn replace_file(path: &Path, text: &str) -> Result<()> {
+    let replace = || {
+        let draft = path.with_added_extension("new");
+        let mut file = File::create(&draft)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        std::fs::rename(draft, path)
+    };
+    replace().with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn read_results(root: &Path) -> Result<Results> {
+pub fn read_results(root: &Path) -> Result<Results> {
     let text = std::fs::read(root.join(RESULTS_FILE)).with_context(|| format!("cannot read {RESULTS_FILE}"))?;
     serde_json::from_slice(&text).with_context(|| format!("{RESULTS_FILE} is damaged"))
 }
 
-/// The document with a current table between the two markers of each kind.
+/// The document with a current table between the two markers of each case.
 fn render_document(root: &Path) -> Result<String> {
     let results = read_results(root)?;
     let mut text =
         std::fs::read_to_string(root.join(TABLES_FILE)).with_context(|| format!("cannot read {TABLES_FILE}"))?;
-    for kind in KINDS.iter() {
-        let begin = format!("<!-- prove {} -->", kind.name);
+    for copies in Vec::from_iter(cases()).chunk_by(|one, next| one.table == next.table) {
+        let begin = format!("<!-- prove {} -->", copies[0].table);
         let around = text
             .split_once(&begin)
             .and_then(|(before, rest)| Some((before, rest.split_once(END_MARKER)?.1)));
@@ -48,63 +59,66 @@ fn render_document(root: &Path) -> Result<String> {
             around.with_context(|| format!("{TABLES_FILE} needs the lines {begin} and {END_MARKER}"))?;
         text = format!(
             "{before}{begin}\n{}\n{END_MARKER}{after}",
-            render_section(kind, results.get(&kind.name))
+            render_section(copies, &results)
         );
     }
     Ok(text)
 }
 
-fn render_section(kind: &ProofKind, result: Option<&JsonObject>) -> String {
-    let title = format!("`cargo xtask prove {}`", kind.name);
+/// The copies of a case share a table.
+fn render_section(copies: &[&Case], results: &Results) -> String {
+    let headings = copies.iter().map(|case| render_heading(case, results.get(&case.name)));
+    let mut section = Vec::from_iter(headings).join("\n");
+    let recorded: Vec<&JsonObject> = copies.iter().filter_map(|case| results.get(&case.name)).collect();
+    if !recorded.is_empty() && !copies[0].figures.is_empty() {
+        section += "\n| what | measured | limit |\n|---|---|---|\n";
+        section.extend(copies[0].figures.iter().map(|figure| render_row(figure, &recorded)));
+    }
+    section
+}
+
+fn render_heading(case: &Case, result: Option<&JsonObject>) -> String {
+    let title = format!("`cargo xtask prove {}`", case.name);
     let Some(result) = result else {
         return format!("{title}: not recorded yet.\n");
     };
     let text = |key: &str| result.get(key).and_then(Value::as_str).unwrap_or("unknown");
     let count = |key: &str| metric_value(result, key).unwrap_or_default();
-    let mut section = format!(
-        "{title}: {} in {} s. Commit {:.7}{}, {} build, {} cores.\n",
+    let details = match result.get("seed") {
+        Some(seed) => format!(" Seed {seed}."),
+        None if case.is_tests() => format!(" {} tests passed, {} failed.", count("passed"), count("failed")),
+        None => String::new(),
+    };
+    let is_clean = result.get("dirty") == Some(&Value::Bool(false));
+    format!(
+        "{title}: {} in {} s. Commit {:.7}{}, {} build, {} cores.{details}\n",
         if count("failed") == 0.0 { "passed" } else { "**failed**" },
         count("duration_s"),
         text("commit"),
-        if result.get("dirty") == Some(&Value::Bool(false)) {
-            ""
-        } else {
-            " with changes"
-        },
+        if is_clean { "" } else { " with changes" },
         text("build"),
         count("cores"),
-    );
-    section += "\n| what | measured | limit |\n|---|---|---|\n";
-    if kind.nextest_profile().is_some() {
-        section += &format!(
-            "| tests that passed | {} | |\n| tests that failed | {} | 0 |\n",
-            count("passed"),
-            count("failed")
-        );
-    }
-    section.extend(kind.figures.iter().map(|figure| render_row(figure, result)));
-    section
+    )
 }
 
-fn render_row(figure: &Metric, result: &JsonObject) -> String {
-    let value = metric_value(result, &figure.key);
-    let mut measured = format_value(value);
+fn render_row(figure: &Metric, results: &[&JsonObject]) -> String {
+    let values = |key| results.iter().map(move |result| metric_value(result, key));
+    let listed = |key| Vec::from_iter(values(key).map(format_value)).join(", ");
+    let mut measured = listed(&figure.key);
     if let Some(peer) = &figure.peer {
-        measured += &format!(" (peer: {})", format_value(metric_value(result, peer)));
+        measured += &format!(" (peer: {})", listed(peer));
     }
     let limits = [("", figure.bar), ("goal: ", figure.goal)]
         .into_iter()
         .filter_map(|(label, limit)| {
-            let (limit, value) = (limit?, value.unwrap_or(f64::NAN));
-            Some(format!(
-                "{label}{limit}{}",
-                if limit.is_met_by(value) { "" } else { ", **missed**" }
-            ))
+            let limit = limit?;
+            let is_met = values(&figure.key).all(|value| value.is_some_and(|value| limit.is_met_by(value)));
+            Some(format!("{label}{limit}{}", if is_met { "" } else { ", **missed**" }))
         });
     format!(
         "| {} | {measured} | {} |\n",
         figure.what,
-        limits.collect::<Vec<_>>().join("; ")
+        Vec::from_iter(limits).join("; ")
     )
 }
 
@@ -137,20 +151,23 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_kind_replaces_its_own_table_and_no_other_result() {
+    fn a_recorded_case_replaces_its_own_table_and_no_other_result() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         std::fs::create_dir(root.join("docs")).unwrap();
         std::fs::copy(Checkout::find().unwrap().root.join(TABLES_FILE), root.join(TABLES_FILE)).unwrap();
-        std::fs::write(root.join(RESULTS_FILE), r#"{"sim": {"violations": 0}}"#).unwrap();
-        let result = json!({ "commit": "0123456789", "dirty": true, "build": "test", "failed": 1, "double_runs": 2 });
-        save_result(root, "ha", result).unwrap();
-        assert_eq!(read_results(root).unwrap().keys().collect::<Vec<_>>(), ["ha", "sim"]);
+        std::fs::write(root.join(RESULTS_FILE), r#"{"sim-seeds": {"violations": 0}}"#).unwrap();
+        let result = json!({ "commit": "0123456789", "dirty": true, "build": "test", "failed": 1, "lost_writes": 2 });
+        save_results(root, serde_json::from_value(json!({ "kv": result })).unwrap()).unwrap();
+        assert_eq!(
+            read_results(root).unwrap().keys().collect::<Vec<_>>(),
+            ["kv", "sim-seeds"]
+        );
         let tables = std::fs::read_to_string(root.join(TABLES_FILE)).unwrap();
         for expected in [
-            "prove ha`: **failed** in 0 s. Commit 0123456 with changes, test build",
-            "| VMs that ran twice | 2 | 0, **missed** |",
-            "prove disks`: not recorded yet.",
+            "prove kv`: **failed** in 0 s. Commit 0123456 with changes, test build",
+            "| lost writes | 2 | 0, **missed** |",
+            "prove corrupt`: not recorded yet.",
         ] {
             assert!(tables.contains(expected), "{expected} is not in {tables}");
         }

@@ -31,7 +31,7 @@ fn the_overview_of_the_runbooks_has_the_worst_figures_that_they_have() -> Result
     ensure!(found.contains(WORST.0), "{OVERVIEW} has no figures");
     ensure!(
         found == overview()?,
-        "{OVERVIEW} has other figures: run `cargo xtask prove runbooks --record`"
+        "{OVERVIEW} has other figures: run `cargo xtask prove runbooks --record --again`"
     );
     Ok(())
 }
