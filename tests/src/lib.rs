@@ -24,3 +24,4 @@ pub mod shared;
 pub mod snapshots;
 pub mod store;
 pub mod vms;
+pub mod walk;

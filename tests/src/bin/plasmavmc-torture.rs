@@ -14,7 +14,7 @@ use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::snapshots::live_restore;
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
-use plasmavmc_tests::{access, clients, environments, failover, hosts, networks, page, shared};
+use plasmavmc_tests::{access, clients, environments, failover, hosts, networks, page, shared, walk};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -26,6 +26,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Random actions on VMs of all kinds, under random faults, judged by one model.
+    Walk(walk::Options),
     /// Faults of hosts, networks and disks, under random clients.
     Kv(kv::Options),
     /// Damaged files of one member.
@@ -102,11 +104,10 @@ enum Command {
 /// Whether the run has succeeded.
 fn run(command: Command) -> anyhow::Result<bool> {
     match command {
+        Command::Walk(options) => walk::run(&options).and_then(|it| print_figures(&it, it.findings.is_empty())),
         Command::Kv(options) => kv::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::Corrupt(options) => run_corrupt(&options),
-        Command::Follower(options) => {
-            follower::run(&options).and_then(|report| print_figures(&report, report.is_success()))
-        }
+        Command::Follower(options) => follower::run(&options).and_then(|it| print_figures(&it, it.is_success())),
         Command::Adopt(options) => {
             block_on(adopt::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }

@@ -46,6 +46,15 @@ impl CephLab {
         ))
     }
 
+    /// Waits until Ceph works, and returns the flags of `pool add` for its pool.
+    pub fn pool_flags(&self) -> Result<String> {
+        wait_for(&self.setup)?;
+        let (address, directory) = (self.host.ipv4(), self.host.disk().display());
+        Ok(format!(
+            "--ceph vms --monitors {address}:3300 --keyring {directory}/vms.keyring"
+        ))
+    }
+
     /// Runs a script on Ceph's machine, in its directory, and returns the output.
     pub fn run(&self, script: &str) -> Result<String> {
         let script = format!("{}cd $CEPH; {script}", self.script_prelude()?);

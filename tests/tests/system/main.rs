@@ -9,3 +9,4 @@ mod machine;
 mod prose;
 mod telemetry;
 mod torture;
+mod walk;

@@ -59,7 +59,7 @@ pub struct LabHost {
     logs: PathBuf,
     anchor_mounts: PathBuf,
     power: Mutex<Option<PoweredState>>,
-    volatile: Mutex<Option<VolatileFs>>,
+    volatile: Mutex<Vec<VolatileFs>>,
 }
 
 /// The parts that exist only while the host is on.
@@ -100,7 +100,7 @@ impl LabHost {
             logs,
             anchor_mounts: anchor.namespace("mnt"),
             power: Mutex::new(None),
-            volatile: Mutex::new(None),
+            volatile: Mutex::default(),
         };
         let addresses = format!(
             "link set lo up\naddr add {}/24 dev eth0\naddr add {}/64 dev eth0 nodad\nlink set eth0 up\n",
@@ -168,16 +168,22 @@ impl LabHost {
 
     /// From now on, this directory is a file system of its own that loses in a power cut what was not synced.
     pub fn make_volatile(&self, directory: &Path, size_bytes: u64) -> Result<(), LabError> {
-        let volatile = VolatileFs::create(self.logs.join("volatile.img"), directory, size_bytes)?;
+        let image = self.logs.join(format!("volatile-{}.img", self.volatile.lock().len()));
+        let volatile = VolatileFs::create(image, directory, size_bytes)?;
         self.change_mounts(&volatile.mount_script(), directory)?;
-        *self.volatile.lock() = Some(volatile);
+        self.volatile.lock().push(volatile);
         Ok(())
     }
 
-    /// That directory as the test sees it, while the host is on.
+    /// The first of those directories as the test sees it, while the host is on.
     pub fn volatile_from_outside(&self) -> Option<PathBuf> {
+        let directory = self.volatile.lock().first()?.directory.clone();
+        self.path_from_outside(&directory)
+    }
+
+    /// Where the test finds what the processes of this host find at a path, while the host is on.
+    pub fn path_from_outside(&self, directory: &Path) -> Option<PathBuf> {
         let init = self.power.lock().as_ref()?.init;
-        let directory = self.volatile.lock().as_ref()?.directory.clone();
         Some(format!("/proc/{init}/root{}", directory.display()).into())
     }
 
@@ -247,21 +253,20 @@ impl LabHost {
         });
         drop(power);
         let volatile = self.volatile.lock().clone();
-        volatile.map_or(Ok(()), |volatile| {
-            self.change_mounts(&volatile.mount_script(), &volatile.directory)
-        })
+        let mount = |volatile: &VolatileFs| self.change_mounts(&volatile.mount_script(), &volatile.directory);
+        volatile.iter().try_for_each(mount)
     }
 
     /// Kills every process on the host at once, like a power cut. The disk stays.
     pub fn power_cut(&self) -> Result<(), LabError> {
-        let held = self
-            .volatile_from_outside()
-            .map(|mounted| VolatileFs::pin_mount(&mounted));
-        self.kill_all()?;
         let volatile = self.volatile.lock().clone();
+        let mounted = volatile.iter().filter_map(|it| self.path_from_outside(&it.directory));
+        let pins: Vec<_> = mounted.map(|mounted| VolatileFs::pin_mount(&mounted)).collect();
+        self.kill_all()?;
         volatile
-            .zip(held)
-            .map_or(Ok(()), |(volatile, held)| volatile.drop_unsynced(held?))
+            .iter()
+            .zip(pins)
+            .try_for_each(|(volatile, pin)| volatile.drop_unsynced(pin?))
     }
 
     fn kill_all(&self) -> Result<(), LabError> {

@@ -119,6 +119,11 @@ impl Lab {
         (0..self.hosts.len()).filter(move |other| *other != host)
     }
 
+    /// Cuts exactly these links, as (from, to).
+    pub fn set_cuts(&self, cuts: BTreeSet<(usize, usize)>) -> Result<(), LabError> {
+        self.links.lock().set_cuts(&self.switch, cuts)
+    }
+
     /// Restores every link.
     pub fn heal_network(&self) -> Result<(), LabError> {
         self.links.lock().set_cuts(&self.switch, BTreeSet::new())

@@ -1,0 +1,404 @@
+//! The faults of a storm. Each aims at an action that is running, lasts for a drawn time, and is then repaired.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::ValueEnum;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use rustix::fs::FallocateFlags;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::Walk;
+use super::judge::has_to_fail_over;
+use super::record::Category;
+use super::weather::{Activity, pause};
+use super::world::{MEMBERS, World};
+
+const STORM: Duration = Duration::from_secs(45);
+/// How long a calm lasts after every lane has seen its VM recover.
+const CALM: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// Many times what a failover takes with the default timings.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
+/// The programs that work on disks beside QEMU.
+const DISK_PROGRAMS: [&str; 3] = ["qemu-storage-daemon", "qemu-img", "plasmavmc-backup"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    PowerCut,
+    /// A power cut that lasts until the VMs of the host run elsewhere.
+    DeadHost,
+    /// Of all members, or all but one.
+    Blackout,
+    /// In half of the cases with its guard.
+    ServerKilled,
+    ServerStopped,
+    GuardKilled,
+    QemuKilled,
+    QemuStopped,
+    DiskProgramsKilled,
+    DiskProgramsStopped,
+    /// From the other members, and in half of the cases from Ceph too.
+    HostCutOff,
+    /// Between two members, in one direction or both.
+    LinkCut,
+    SlowLink,
+    FullPool,
+    /// The only monitor, or the only OSD.
+    CephDaemonKilled,
+    /// Not a fault, but to the VMs of the host it comes as unasked as one.
+    Drain,
+}
+
+impl Fault {
+    pub fn all(world: &World<'_>) -> impl Iterator<Item = Self> + use<> {
+        let has_ceph = world.ceph.is_some();
+        let all = Self::value_variants().iter().copied();
+        all.filter(move |fault| has_ceph || *fault != Self::CephDaemonKilled)
+    }
+
+    /// The walk would resume a QEMU that another fault has made its host freeze, and it cannot demand a failover of a
+    /// cluster that has lost more.
+    fn needs_to_be_alone(self) -> bool {
+        matches!(self, Self::DeadHost | Self::Blackout | Self::QemuStopped)
+    }
+
+    fn is_of_network(self) -> bool {
+        matches!(self, Self::HostCutOff | Self::LinkCut)
+    }
+}
+
+type Links = BTreeSet<(usize, usize)>;
+
+struct Director<'a> {
+    walk: &'a Walk<'a>,
+    /// The faults that have not been repaired, with their hosts.
+    active: Mutex<Vec<(Fault, usize)>>,
+    /// The links that each of them has cut.
+    cuts: Mutex<Vec<Links>>,
+    /// In this storm.
+    had_blackout: AtomicBool,
+}
+
+/// Makes storms and calms until the walk is over.
+pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
+    let director = Director {
+        walk,
+        active: Mutex::default(),
+        cuts: Mutex::default(),
+        had_blackout: AtomicBool::new(false),
+    };
+    let weather = &walk.weather;
+    let wait_until = |condition: &dyn Fn() -> bool| {
+        while !weather.is_over() && !condition() {
+            pause(POLL_INTERVAL);
+        }
+    };
+    loop {
+        wait_until(&|| weather.have_all_recovered());
+        let recovered = Instant::now();
+        wait_until(&|| recovered.elapsed() > CALM);
+        if weather.is_over() {
+            return;
+        }
+        weather.begin_storm();
+        director.had_blackout.store(false, Ordering::Relaxed);
+        director.storm(&mut random);
+        walk.record.note("", "", "all faults have ended");
+        weather.end_storm(walk.world.freezes());
+    }
+}
+
+impl Director<'_> {
+    fn storm(&self, random: &mut StdRng) {
+        let (begun, mut idle_since) = (Instant::now(), Instant::now());
+        let (mut gap, mut at_once) = (Duration::ZERO, 1);
+        std::thread::scope(|scope| {
+            while begun.elapsed() < STORM && !self.walk.weather.is_over() {
+                pause(POLL_INTERVAL);
+                if self.active.lock().len() >= at_once {
+                    idle_since = Instant::now();
+                }
+                let waited = idle_since.elapsed().checked_sub(gap);
+                let Some((fault, host, target)) = waited.and_then(|waited| self.choose(random, waited)) else {
+                    continue;
+                };
+                self.active.lock().push((fault, host));
+                self.had_blackout.fetch_or(fault == Fault::Blackout, Ordering::Relaxed);
+                let mut random_of_fault = StdRng::seed_from_u64(random.random());
+                scope.spawn(move || {
+                    if let Err(error) = self.strike(fault, host, &target, &mut random_of_fault) {
+                        self.walk.give_up(&format!("{fault:?}: {error:#}"));
+                    }
+                    self.active.lock().retain(|it| *it != (fault, host));
+                });
+                idle_since = Instant::now();
+                gap = Duration::from_millis(random.random_range(200..2000));
+                at_once = if random.random_ratio(2, 5) { 2 } else { 1 };
+            }
+        });
+    }
+
+    /// For a while, it waits for an action and a fault that have not met yet.
+    fn choose(&self, random: &mut StdRng, waited: Duration) -> Option<(Fault, usize, Activity)> {
+        let active = self.active.lock().clone();
+        let mut choices = Vec::new();
+        for activity in self.walk.weather.activities() {
+            // Mostly the VM's own host. Any member may be the leader, or the destination.
+            let host = match random.random_range(0..10) {
+                0..5 => activity.hosts.first().copied(),
+                5..8 => activity.hosts.choose(random).copied(),
+                _ => None,
+            };
+            let host = host.unwrap_or_else(|| random.random_range(0..MEMBERS));
+            for fault in Fault::all(self.walk.world) {
+                let is_in_the_way = |&(other, at): &(Fault, usize)| {
+                    let is_same_target = (at == host && other.is_of_network() == fault.is_of_network())
+                        || (other == fault && fault == Fault::CephDaemonKilled);
+                    is_same_target || other.needs_to_be_alone() || fault.needs_to_be_alone()
+                };
+                let is_new = !self.walk.coverage.has_met(activity.action, fault);
+                if !active.iter().any(is_in_the_way) && (is_new || waited.as_millis() > 500) {
+                    // One that waits long for something would get all faults.
+                    let weight = if is_new { 10.0 } else { 1.0 } / (1.0 + activity.begun.elapsed().as_secs_f64());
+                    choices.push((weight, (fault, host, activity.clone())));
+                }
+            }
+        }
+        let chosen = choices.choose_weighted(random, |(weight, _)| *weight);
+        chosen.ok().map(|(_, choice)| choice.clone())
+    }
+
+    fn strike(&self, fault: Fault, host: usize, target: &Activity, random: &mut StdRng) -> Result<()> {
+        let cluster = self.walk.world.cluster;
+        // Shorter than a lease, or longer than a failover takes.
+        let hold = Duration::from_millis(match random.random_ratio(2, 3) {
+            true => random.random_range(100..3000),
+            false => random.random_range(4000..10_000),
+        });
+        let victims = self.victims(fault, host, target);
+        let needs_victims = matches!(
+            fault,
+            Fault::GuardKilled
+                | Fault::QemuKilled
+                | Fault::QemuStopped
+                | Fault::DiskProgramsKilled
+                | Fault::DiskProgramsStopped
+        );
+        let needs_pools = matches!(fault, Fault::FullPool | Fault::Drain);
+        if (needs_victims && victims.is_empty()) || (needs_pools && host >= self.walk.world.hosts) {
+            return Ok(());
+        }
+        self.announce(fault, host, target);
+        let other = (host + random.random_range(1..MEMBERS)) % MEMBERS;
+        let outcome = match fault {
+            Fault::PowerCut => self.without_power(&[host], || pause(hold)),
+            // After a blackout, a host that has not been heard yet is given minutes to boot.
+            Fault::DeadHost if self.had_blackout.load(Ordering::Relaxed) => self.without_power(&[host], || pause(hold)),
+            Fault::DeadHost => self.without_power(&[host], || self.expect_failover(host)),
+            Fault::Blackout if random.random() => self.without_power(&[host, other], || pause(hold / 3)),
+            Fault::Blackout => self.without_power(&[0, 1, 2], || ()),
+            Fault::ServerKilled => {
+                self.server(host)?.kill();
+                signal(if random.random() { &victims } else { &[] }, Signal::KILL);
+                pause(hold);
+                cluster.start_server(host, &[])
+            }
+            Fault::GuardKilled | Fault::QemuKilled | Fault::DiskProgramsKilled => {
+                signal(&victims, Signal::KILL);
+                Ok(())
+            }
+            Fault::ServerStopped | Fault::QemuStopped | Fault::DiskProgramsStopped => {
+                signal(&victims, Signal::STOP);
+                pause(hold);
+                signal(&victims, Signal::CONT);
+                Ok(())
+            }
+            Fault::HostCutOff => self.without_links(links_of(host, random.random()), || pause(hold)),
+            Fault::LinkCut => {
+                let links = [(host, other), (other, host)].into_iter();
+                self.without_links(links.take(random.random_range(1..=2)).collect(), || pause(hold))
+            }
+            Fault::SlowLink => self.with_slow_link(host, hold),
+            Fault::FullPool => self.with_full_pools(host, hold),
+            Fault::CephDaemonKilled => self.without_ceph_daemon(if random.random() { "osd.0" } else { "mon.m1" }, hold),
+            Fault::Drain => self.drain(host),
+        };
+        let name = cluster.host_name(host);
+        self.walk.record.note("", "", &format!("{fault:?} on {name} ends"));
+        outcome
+    }
+
+    fn announce(&self, fault: Fault, host: usize, target: &Activity) {
+        let walk = self.walk;
+        let name = walk.world.cluster.host_name(host);
+        walk.record.note("", "", &format!("{fault:?} on {name}"));
+        walk.record.count(|report| report.faults += 1);
+        for activity in walk.weather.activities() {
+            let is_hit = match fault {
+                _ if activity.begun == target.begun => true,
+                Fault::Blackout | Fault::CephDaemonKilled => true,
+                Fault::QemuKilled | Fault::QemuStopped => false,
+                _ => activity.hosts.contains(&host),
+            };
+            if is_hit {
+                walk.coverage.count(activity.action, fault);
+            }
+        }
+    }
+
+    /// The processes that the fault would signal.
+    fn victims(&self, fault: Fault, host: usize, target: &Activity) -> Vec<u32> {
+        let cluster = self.walk.world.cluster;
+        match fault {
+            Fault::ServerStopped => cluster.server(host).iter().map(|it| it.pid()).collect(),
+            Fault::ServerKilled | Fault::GuardKilled => cluster.program_pids(host, "plasmavmc-guard"),
+            Fault::QemuKilled | Fault::QemuStopped => {
+                let is_of_vm = |pid: &u32| {
+                    std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains(&target.vm_id))
+                };
+                cluster.qemus(host).into_iter().filter(is_of_vm).take(1).collect()
+            }
+            Fault::DiskProgramsKilled | Fault::DiskProgramsStopped => DISK_PROGRAMS
+                .iter()
+                .flat_map(|it| cluster.program_pids(host, it))
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn server(&self, host: usize) -> Result<crate::lab::hosts::Process> {
+        let server = self.walk.world.cluster.server(host).context("it has no server")?;
+        let status = server.exit_status();
+        ensure!(status.is_none(), "its server has ended: {}", server.log_tail(3));
+        Ok(server)
+    }
+
+    fn without_links(&self, links: Links, meanwhile: impl FnOnce()) -> Result<()> {
+        let change = |change: &dyn Fn(&mut Vec<Links>)| {
+            let mut cuts = self.cuts.lock();
+            change(&mut cuts);
+            let all = cuts.iter().flatten().copied().collect();
+            self.walk.world.cluster.lab().set_cuts(all)
+        };
+        change(&|cuts| cuts.push(links.clone()))?;
+        meanwhile();
+        Ok(change(&|cuts| {
+            drop(cuts.iter().position(|it| *it == links).map(|at| cuts.remove(at)))
+        })?)
+    }
+
+    /// The links go first, because a machine without power does not close its connections.
+    fn without_power(&self, hosts: &[usize], meanwhile: impl FnOnce()) -> Result<()> {
+        let cluster = self.walk.world.cluster;
+        // The boot would hide that a server had ended by itself.
+        hosts.iter().try_for_each(|host| self.server(*host).map(drop))?;
+        let mut outcome = Ok(());
+        self.without_links(hosts.iter().flat_map(|host| links_of(*host, true)).collect(), || {
+            outcome = hosts.iter().try_for_each(|host| cluster.lab()[*host].power_cut());
+            meanwhile();
+        })?;
+        outcome?;
+        self.walk.consoles.read();
+        hosts.iter().try_for_each(|&host| {
+            // On a real host it is a tmpfs.
+            let run = cluster.dir_from_outside(host).join("run");
+            if run.exists() {
+                std::fs::remove_dir_all(run)?;
+            }
+            cluster.boot_host(host)
+        })
+    }
+
+    fn expect_failover(&self, host: usize) {
+        let (world, begun) = (self.walk.world, Instant::now());
+        let name = world.cluster.host_name(host);
+        let check = || {
+            let vms = world.read(async |client| client.list_vms().await)?.unwrap_or_default();
+            match vms.iter().find(|vm| vm.host == name && has_to_fail_over(vm, &vms)) {
+                Some(vm) => Err(crate::lab::cluster::describe_vm(vm)),
+                None => Ok(()),
+            }
+        };
+        while let Err(text) = check() {
+            if begun.elapsed() > FAILOVER_TIMEOUT {
+                let vm = text.split(' ').next().unwrap_or_default();
+                let text = format!("does not fail over from {name}: {text}");
+                return self.walk.report(Category::Stuck, vm, &text);
+            }
+            pause(Duration::from_millis(300));
+        }
+    }
+
+    fn with_slow_link(&self, host: usize, hold: Duration) -> Result<()> {
+        let tc = |words: &str| {
+            let run = || Command::new("tc").args(words.split(' ')).status();
+            let status = self.walk.world.cluster.lab()[host].run_in_netns(run)??;
+            status.success().then_some(()).context("tc has failed")
+        };
+        tc("qdisc add dev eth0 root tbf rate 1mbit burst 16k latency 300ms")?;
+        pause(hold);
+        tc("qdisc del dev eth0 root")
+    }
+
+    fn with_full_pools(&self, host: usize, hold: Duration) -> Result<()> {
+        let pools = self.walk.world.cluster.local_pool(host);
+        let path = pools.join("filler");
+        let filler = File::create(&path)?;
+        let (mut length, mut step) = (0, 1 << 30);
+        while step >= 4096 {
+            match rustix::fs::fallocate(&filler, FallocateFlags::empty(), length, step) {
+                Ok(()) => length += step,
+                Err(_) => step /= 4,
+            }
+        }
+        pause(hold);
+        std::fs::remove_file(path)?;
+        drop(filler);
+        // Or the next power cut would bring it back.
+        Ok(rustix::fs::syncfs(File::open(pools)?)?)
+    }
+
+    fn without_ceph_daemon(&self, daemon: &str, hold: Duration) -> Result<()> {
+        let ceph = self.walk.world.ceph.as_ref().context("there is no Ceph")?;
+        ceph.run(&format!(
+            "pid=$(<{daemon}.pid); kill -9 $pid; tail --pid $pid -s 0.1 -f /dev/null"
+        ))?;
+        pause(hold);
+        ceph.restart(daemon)
+    }
+
+    fn drain(&self, host: usize) -> Result<()> {
+        let world = self.walk.world;
+        let name = world.cluster.host_name(host);
+        world.command("", &format!("host drain {name} --timeout 8s"));
+        let begun = Instant::now();
+        loop {
+            match world.command("", &format!("host activate {name}")) {
+                outcome if outcome.is_done() => return Ok(()),
+                outcome if begun.elapsed() > 2 * STORM => return Err(anyhow!("{outcome}")),
+                _ => pause(Duration::from_millis(500)),
+            }
+        }
+    }
+}
+
+/// All links of a member to the others, and maybe to the storage, which comes after them.
+fn links_of(host: usize, with_storage: bool) -> Links {
+    let others = (0..MEMBERS + usize::from(with_storage)).filter(|other| *other != host);
+    others.flat_map(|other| [(host, other), (other, host)]).collect()
+}
+
+/// A process may have ended by itself.
+fn signal(pids: &[u32], signal: Signal) {
+    for pid in pids.iter().filter_map(|pid| Pid::from_raw(i32::try_from(*pid).ok()?)) {
+        let _ = kill_process(pid, signal);
+    }
+}

@@ -1,0 +1,245 @@
+//! What the walk expects of the cluster. It does no I/O.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::problem::Goal;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{Affinity, ClusterStatus, Operation, Vm};
+
+use super::actions::Action;
+use super::record::Category;
+use super::world::Outcome;
+use crate::lab::ceph::CEPH_POOL;
+use crate::lab::cluster::{SHARED_POOL, describe_vm};
+
+/// Findings that are listed in docs/KNOWN-ISSUES.md: their category, a part of their text, and a part of their line
+/// there. Wrong data and double runs are never among them.
+const KNOWN_ISSUES: &[(Category, &str, &str)] = &[
+    (
+        Category::Leftover,
+        "a stranded replica",
+        "A host that is offline while a VM is deleted keeps its replica",
+    ),
+    (
+        Category::Failed,
+        "failed (NOT_REPLICATED)",
+        "A scrub just before a VM gets its first replica",
+    ),
+    (
+        Category::Failed,
+        "started without replication support",
+        "whose QEMU was started without support for replicas is accepted",
+    ),
+];
+
+pub fn known_issue(category: Category, text: &str) -> Option<&'static str> {
+    let mut issues = KNOWN_ISSUES.iter();
+    let found = issues.find(|(known, sign, _)| *known == category && text.contains(sign));
+    found.map(|(_, _, line)| *line)
+}
+
+/// Whether the product is to blame for the outcome of a command.
+pub fn blame(action: Action, outcome: &Outcome, was_calm: bool) -> Option<Category> {
+    match outcome {
+        Outcome::Done(_) => None,
+        Outcome::Failed(error) if ["INTERNAL", ""].contains(&error.reason.as_str()) => Some(Category::Crash),
+        // The walk names only those that it has seen made.
+        Outcome::Refused(error) if ["SNAPSHOT_NOT_FOUND", "BACKUP_NOT_FOUND"].contains(&error.reason.as_str()) => {
+            Some(Category::WrongPoint)
+        }
+        _ if !was_calm => None,
+        // A VM that the file names was deleted since the export.
+        Outcome::Refused(error) if action == Action::Apply && error.message.contains("does not exist") => None,
+        Outcome::Refused(error) => (!may_be_refused(action, &error.reason)).then_some(Category::Refused),
+        // It has checked what was in sync, and says which replica was not.
+        Outcome::Failed(error) if error.reason == "SCRUB_INCOMPLETE" => None,
+        // Only the VM's host can tell, so its refusal is a failed operation.
+        Outcome::Failed(error) if error.message.contains("gets a replica only after a restart") => None,
+        Outcome::Failed(_) | Outcome::Unanswered(_) => Some(Category::Failed),
+    }
+}
+
+/// Whether it has failed because a host was out of contact.
+pub fn has_lost_contact(outcome: &Outcome) -> bool {
+    let text = outcome.to_string();
+    ["HOST_LOST", "lost contact", "offline"]
+        .iter()
+        .any(|it| text.contains(it))
+}
+
+fn may_be_refused(action: Action, reason: &str) -> bool {
+    match action {
+        Action::Create | Action::Delete | Action::Kill => false,
+        Action::Update | Action::Apply => matches!(reason, "VM_MIGRATING" | "VM_RESTORING"),
+        // The other VM may just have been deleted.
+        Action::RelateToVm => true,
+        // They are drawn without regard to each other.
+        Action::SetReplicas | Action::BindToHosts => !reason.is_empty(),
+        _ => !["INVALID_ARGUMENT", ""].contains(&reason),
+    }
+}
+
+pub fn is_recovering(vm: &Vm) -> bool {
+    matches!(
+        vm.state(),
+        State::Pending | State::Starting | State::Frozen | State::Unknown
+    )
+}
+
+pub fn disk_names(vm: &Vm) -> Vec<String> {
+    let disks = vm.spec.iter().flat_map(|spec| &spec.disks);
+    disks.map(|disk| disk.name.clone()).collect()
+}
+
+fn pools(vm: &Vm) -> impl Iterator<Item = &str> {
+    let disks = vm.spec.iter().flat_map(|spec| &spec.disks);
+    disks.filter_map(|disk| match disk.location.as_ref()?.location.as_ref()? {
+        Location::Volume(volume) => Some(volume.pool.as_str()),
+        Location::Path(_) => None,
+    })
+}
+
+pub fn first_pool(vm: &Vm) -> Option<&str> {
+    pools(vm).next()
+}
+
+fn has_local_disks(vm: &Vm) -> bool {
+    pools(vm).any(|pool| ![SHARED_POOL, CEPH_POOL].contains(&pool))
+}
+
+fn affinity(vm: &Vm) -> Affinity {
+    vm.spec.as_ref().and_then(|it| it.affinity.clone()).unwrap_or_default()
+}
+
+pub fn has_rules(vm: &Vm) -> bool {
+    let rules = affinity(vm);
+    !rules.hosts.is_empty() || !rules.apart_from.is_empty()
+}
+
+/// Whether it has to keep apart from another VM, by its own rule or by that of the other.
+fn is_kept_apart(vm: &Vm, other: &Vm) -> bool {
+    let names = |one: &Vm, other: &Vm| {
+        let mut apart = affinity(one).apart_from.into_iter();
+        apart.any(|it| it == other.id || it == other.name)
+    };
+    names(vm, other) || names(other, vm)
+}
+
+pub fn is_about(operation: &Operation, name: &str) -> bool {
+    let subjects = [&operation.vm_name, &operation.subject].into_iter();
+    let mut words = subjects
+        .chain(operation.parameters.values())
+        .flat_map(|it| it.split([' ', ',']));
+    !name.is_empty() && words.any(|word| word == name)
+}
+
+pub fn check_cluster(status: &ClusterStatus) -> Result<(), String> {
+    let is_whole = status.has_quorum
+        && status.hosts_online == status.hosts
+        && status.members.iter().all(|member| member.is_reachable);
+    match status.problems.iter().find(|problem| problem.goal() == Goal::Online) {
+        None if is_whole => Ok(()),
+        Some(problem) => Err(problem.text.clone()),
+        None => Err(format!("the cluster is not whole: {status:?}")),
+    }
+}
+
+/// Whether a VM of a dead host could run elsewhere, so that it has to.
+pub fn has_to_fail_over(vm: &Vm, all: &[Vm]) -> bool {
+    let mut in_sync = vm.replication.iter().flat_map(|it| &it.in_sync);
+    let has_data = !has_local_disks(vm) || in_sync.any(|host| *host != vm.host);
+    let is_free = affinity(vm).hosts.is_empty() && !all.iter().any(|other| is_kept_apart(vm, other));
+    vm.power_on && vm.leased && !vm.deleting && has_data && is_free
+}
+
+/// A VM in a cluster that is whole, and without an operation.
+#[derive(Debug)]
+pub struct Observation<'a> {
+    pub vm: &'a Vm,
+    pub all: &'a [Vm],
+    pub status: &'a ClusterStatus,
+    /// What its user has asked for, if that is known.
+    pub power_on: Option<bool>,
+    pub may_be_paused: bool,
+    /// The disks that its guest has just written to; none if it is silent.
+    pub written: Option<&'a BTreeSet<String>>,
+}
+
+impl Observation<'_> {
+    /// The VM is as it was asked to be. If not, a rule forbids that, and the list of problems says so.
+    pub fn check(&self) -> Result<(), String> {
+        let vm = self.vm;
+        if self.power_on.is_some_and(|wanted| wanted != vm.power_on) {
+            return Err(format!("its user did not ask for this: {}", describe_vm(vm)));
+        }
+        // A condition says that a change waits for the next start.
+        let disks = disk_names(vm)
+            .into_iter()
+            .take(if vm.conditions.is_empty() { usize::MAX } else { 1 });
+        let writes_all_disks = |written: &BTreeSet<String>| disks.into_iter().all(|it| written.contains(&it));
+        if ["signal 6", "signal 11"].iter().any(|it| vm.last_exit.ends_with(it)) {
+            return Err(format!("its QEMU {}", vm.last_exit));
+        }
+        let is_right = match vm.state() {
+            State::Stopped => !vm.power_on,
+            State::Paused => vm.power_on && self.may_be_paused,
+            State::Running => vm.power_on && self.written.is_some_and(writes_all_disks),
+            _ => false,
+        };
+        if !is_right {
+            let is_in_the_way = |other: &Vm| {
+                other.power_on && is_kept_apart(vm, other) && (vm.host.is_empty() || vm.host == other.host)
+            };
+            let is_blocked = vm.state() != State::Running && self.all.iter().any(is_in_the_way);
+            return self.excuse(
+                Goal::Power,
+                is_blocked,
+                format!("{}, writing to {:?}", describe_vm(vm), self.written),
+            );
+        }
+        if let Some(progress) = &vm.live_restore {
+            return Err(format!("its live restore does not end: {progress}"));
+        }
+        self.check_replicas()
+    }
+
+    fn check_replicas(&self) -> Result<(), String> {
+        let wanted = self.vm.spec.as_ref().map_or(0, |spec| spec.replicas as usize);
+        let replication = self.vm.replication.clone().unwrap_or_default();
+        if wanted < 2 || !has_local_disks(self.vm) || replication.in_sync.len() >= wanted {
+            return Ok(());
+        }
+        let hosts = match affinity(self.vm).hosts.len() {
+            0 => self.status.hosts as usize,
+            allowed => allowed,
+        };
+        let text = format!("it wants {wanted} replicas, and is {}", replication.summary);
+        let needs_restart = self.vm.power_on && replication.summary.contains("started without replication support");
+        self.excuse(Goal::Protected, hosts < wanted || needs_restart, text)
+    }
+
+    fn excuse(&self, goal: Goal, is_impossible: bool, what: String) -> Result<(), String> {
+        let mut problems = self.status.problems.iter();
+        match problems.find(|it| it.vm == self.vm.name && it.goal() == goal) {
+            Some(_) if is_impossible => Ok(()),
+            Some(problem) => Err(format!("{what}; the list of problems says: {}", problem.text)),
+            None => Err(format!("{what}; it is not on the list of problems")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_listed_as_a_known_issue_is_let_through() {
+        let list = include_str!("../../../docs/KNOWN-ISSUES.md");
+        for (category, _, line) in KNOWN_ISSUES {
+            assert!(list.contains(line), "no longer a known issue: {line}");
+            let never = [Category::LostWrite, Category::DoubleRun, Category::WrongPoint];
+            assert!(!never.contains(category), "{line}");
+        }
+    }
+}

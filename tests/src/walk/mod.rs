@@ -1,0 +1,171 @@
+//! The walk: real servers and QEMUs go through random actions and faults, and one model judges what happens.
+//!
+//! ```text
+//!   seed ─▶ world      hosts, pools, timings, kinds of VM
+//!           lanes      each drives one VM with the CLI: actions.rs ─▶ lane.rs ─▶ judge.rs
+//!           guests     write and flush all the time:    console.rs ─▶ ledger.rs
+//!           faults     strike while actions run
+//!
+//!   calm ─▶ storm ─▶ all faults end ─▶ every lane sees its VM as it should be ─▶ calm ─▶ ... ─▶ nothing is left
+//! ```
+//!
+//! In a storm an action may fail. In a calm it works, or is refused beforehand for a reason. The data is judged always.
+//! A seed fixes the choices, not the timing, so a failure keeps its history and its logs.
+
+mod actions;
+mod cheap_key;
+mod console;
+mod coverage;
+mod faults;
+mod judge;
+mod lane;
+mod ledger;
+mod record;
+mod weather;
+mod world;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::lab::hosts::KEEP_ENV;
+use console::Consoles;
+use coverage::Coverage;
+use lane::Lane;
+pub use record::Report;
+use record::{Category, Record};
+use weather::{Weather, pause};
+use world::{Plan, World};
+
+const CONSOLE_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Draws the world, the actions and the faults [default: a new one]
+    #[arg(long)]
+    pub seed: Option<u64>,
+    /// How long to walk, without setting up and cleaning up
+    #[arg(long, default_value_t = 4.0)]
+    pub minutes: f64,
+    /// How many VMs act at once
+    #[arg(long, default_value_t = 5)]
+    pub vms: usize,
+    /// Leave out Ceph, also if the seed draws it
+    #[arg(long)]
+    pub without_ceph: bool,
+    /// End at the first finding
+    #[arg(long)]
+    pub fail_fast: bool,
+    /// Counts the pairs that have met, over several walks. Those that have not are preferred. When all have, it begins anew
+    #[arg(long, value_name = "FILE")]
+    pub coverage: Option<PathBuf>,
+}
+
+/// What the threads of a walk share.
+struct Walk<'a> {
+    world: &'a World<'a>,
+    weather: Weather,
+    consoles: Consoles,
+    coverage: Coverage,
+    record: &'a Record,
+    /// The IDs of the VMs that were deleted while a host may have been offline.
+    deleted_in_storms: Mutex<Vec<String>>,
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let seed = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
+    let mut random = StdRng::seed_from_u64(seed);
+    let plan = Plan::draw(&mut random, options.without_ceph);
+    eprintln!("walk with seed {seed}: {plan}");
+    let record = Record::new(seed);
+    record.count(|report| report.world = plan.to_string());
+    let cluster = world::build()?;
+    let outcome = cluster.lab().run_with(async || {
+        let world = World::start(&cluster, plan, &record).await?;
+        let walk = Walk {
+            weather: Weather::new(options.vms, Duration::from_secs_f64(options.minutes * 60.0)),
+            consoles: Consoles::new(world.runtime_directories()),
+            coverage: Coverage::load(options.coverage.clone())?,
+            record: &record,
+            deleted_in_storms: Mutex::default(),
+            world: &world,
+        };
+        let begun = Instant::now();
+        // The threads of the walk block on the runtime, to which this one belongs.
+        tokio::task::block_in_place(|| walk.run(options, &mut random));
+        let walked = begun.elapsed();
+        // A walk that was cut short has VMs in any state.
+        if !walk.weather.was_cut_short() {
+            tokio::task::block_in_place(|| walk.check_nothing_is_left());
+        }
+        world.check_logs();
+        anyhow::Ok((walked, walk.coverage.save()?))
+    });
+    if outcome.is_err() || record.findings() > 0 || std::env::var_os(KEEP_ENV).is_some() {
+        record.keep(cluster.lab().directory())?;
+    }
+    let (walked, pairs) = outcome?;
+    Ok(record.into_report(walked, pairs))
+}
+
+impl Walk<'_> {
+    /// Returns when the time is over, all faults have ended, and each lane has deleted its VMs.
+    fn run(&self, options: &Options, random: &mut StdRng) {
+        let mut next_random = || StdRng::seed_from_u64(random.random());
+        std::thread::scope(|scope| {
+            let faults_random = next_random();
+            let mut threads = vec![scope.spawn(|| faults::direct(self, faults_random))];
+            for index in 0..options.vms {
+                let lane = Lane::new(self, index, next_random());
+                threads.push(scope.spawn(|| lane.run()));
+            }
+            let (mut reported, mut findings) = (Instant::now(), 0);
+            while !threads.is_empty() {
+                for thread in threads.extract_if(.., |thread| thread.is_finished()) {
+                    if thread.join().is_err() {
+                        self.give_up("a thread of the walk has panicked");
+                    }
+                }
+                self.consoles.read();
+                self.weather.sample_load();
+                if std::mem::replace(&mut findings, self.record.findings()) < findings {
+                    // Now, in case the walk is interrupted. An error is reported when it ends.
+                    let _ = self.record.keep(self.world.cluster.lab().directory());
+                    if options.fail_fast {
+                        self.weather.end_now();
+                    }
+                }
+                if reported.elapsed() > Duration::from_secs(30) {
+                    reported = Instant::now();
+                    self.record.print_progress(self.weather.slowdown());
+                }
+                pause(CONSOLE_INTERVAL);
+            }
+        });
+    }
+
+    /// Ends a walk whose lab is no longer in a known state.
+    fn give_up(&self, why: &str) {
+        self.record.report(Category::Crash, "", why);
+        self.weather.end_now();
+    }
+
+    fn check_nothing_is_left(&self) {
+        self.world.delete_stranded_replicas(&self.deleted_in_storms.lock());
+        if let Err(left) = self.weather.wait(|| self.world.check_empty()) {
+            self.report(Category::Leftover, "", &format!("after all VMs were deleted: {left}"));
+        }
+    }
+
+    /// A late answer on an overloaded machine is not held against the product. Nothing else is excused.
+    fn report(&self, category: Category, vm: &str, text: &str) {
+        match self.weather.overload(self.world.freezes()) {
+            Some(load) if category.may_be_late() => self.record.excuse(vm, text, load),
+            _ => self.record.report(category, vm, text),
+        }
+    }
+}
