@@ -159,14 +159,18 @@ mod tests {
         std::fs::write(root.join(RESULTS_FILE), r#"{"sim-seeds": {"violations": 0}}"#).unwrap();
         let result = json!({ "commit": "0123456789", "dirty": true, "build": "test", "failed": 1, "lost_writes": 2 });
         save_results(root, serde_json::from_value(json!({ "kv": result })).unwrap()).unwrap();
+        let walks = json!({ "walk-1": { "findings": [] }, "walk-3": { "findings": ["lost"], "seed": 7 } });
+        save_results(root, serde_json::from_value(walks).unwrap()).unwrap();
         assert_eq!(
             read_results(root).unwrap().keys().collect::<Vec<_>>(),
-            ["kv", "sim-seeds"]
+            ["kv", "sim-seeds", "walk-1", "walk-3"]
         );
         let tables = std::fs::read_to_string(root.join(TABLES_FILE)).unwrap();
         for expected in [
             "prove kv`: **failed** in 0 s. Commit 0123456 with changes, test build",
             "| lost writes | 2 | 0, **missed** |",
+            "| findings | 0, 1 | 0, **missed** |",
+            "cores. Seed 7.",
             "prove corrupt`: not recorded yet.",
         ] {
             assert!(tables.contains(expected), "{expected} is not in {tables}");
