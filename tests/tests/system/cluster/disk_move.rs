@@ -46,22 +46,22 @@ fn a_move_is_refused_if_the_second_copy_exceeds_a_quota() {
     });
 }
 
-#[test]
-fn a_running_vm_takes_its_snapshots_to_another_pool() {
-    with_vm(
-        1,
-        r#"put db one 1; plasmavmc vm snapshot create db one; put db two 1; boot=$(guest db 'micro boot-id')
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_running_vm_takes_its_snapshots_to_another_pool() {
+        with_vm(
+            1,
+            r#"put db one 1; plasmavmc vm snapshot create db one; put db two 1; boot=$(guest db 'micro boot-id')
         refuses 'has no pool none' plasmavmc vm move-disk db none
         refuses 'available: data' plasmavmc vm move-disk db spare --disk none
         refuses move-disk plasmavmc vm update db --set 'disks[data].location.volume.pool=spare'
         plasmavmc vm move-disk db spare; has db base; has db two 1; says $boot guest db 'micro boot-id'
         refuses 'No such file' ls $POOL/data.*
         plasmavmc vm clone db old --snapshot one; has old one 1; has old base"#,
-    );
-}
-
-mod slow {
-    use super::*;
+        );
+    }
 
     #[test]
     fn a_full_pool_ends_a_move_and_backups_stay_incremental_after_one() {

@@ -69,18 +69,6 @@ head -c 100 $LAB/publisher/from-xz.img.xz >cut.img.xz
 refuses 'incomplete or damaged' plasmavmc image import cut.img.xz
 ";
 
-#[test]
-fn an_image_of_each_kind_of_compression_is_pulled_and_boots() {
-    let cluster = NamespaceCluster::build(1).unwrap();
-    let run = cluster.run(async || {
-        let files = small_images(cluster.lab().directory(), &["plain"])?;
-        let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
-        cluster.form().await?;
-        run_script(&cluster, 0, &COMPRESSED_STEPS.replace("$PUBLISHER", PUBLISHER_ADDRESS)).await
-    });
-    run.unwrap();
-}
-
 /// A VM on this host, with a disk that is made from an image.
 fn made_from(image: &str, host: String) -> CreateVmRequest {
     let mut request = bare_vm_request("clone");
@@ -158,6 +146,18 @@ fn offers(names: &[&str]) -> String {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn an_image_of_each_kind_of_compression_is_pulled_and_boots() {
+        let cluster = NamespaceCluster::build(1).unwrap();
+        let run = cluster.run(async || {
+            let files = small_images(cluster.lab().directory(), &["plain"])?;
+            let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
+            cluster.form().await?;
+            run_script(&cluster, 0, &COMPRESSED_STEPS.replace("$PUBLISHER", PUBLISHER_ADDRESS)).await
+        });
+        run.unwrap();
+    }
 
     #[test]
     fn a_pull_goes_on_where_the_last_one_ended_and_a_forged_image_leaves_nothing() {

@@ -48,40 +48,6 @@ async fn create(cluster: &NamespaceCluster, name: &str, more: &str) -> Result<Vm
 }
 
 #[test]
-fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
-    on_three(async |cluster| {
-        let client = cluster.client(1)?;
-        let mut guest = Guest::start(cluster, 0, DiskLocation::Replicated, 256).await?;
-        let from = guest.vm.host.clone();
-        let rather = format!("--prefer-host {from}");
-        typed(cluster, &format!("vm update guest-0 {rather}"), true, "").await?;
-        let local = "--vcpus 1 --memory 128M --agent none --disk pool=default,size=8M --replicas 1";
-        typed(cluster, &format!("vm create local {local} {rather}"), true, "").await?;
-
-        // The VM whose disk would have to be copied does not wait for the end of this hour.
-        let line = format!("host prepare-shutdown {from} --migrate-for 1h --guest-timeout 1s");
-        typed(cluster, &line, true, "guest-0: running on").await?;
-        guest.until_healthy(cluster).await?;
-        guest.check_intact().await?;
-        ensure!(guest.vm.host != from && client.get_vm("local").await?.state() == State::Stopped);
-
-        typed(cluster, &format!("host activate {from}"), true, "").await?;
-        typed(cluster, "cluster balance", true, "preferred by affinity rules").await?;
-        ensure!(client.get_vm("guest-0").await?.host != from);
-        typed(
-            cluster,
-            "cluster balance --apply",
-            true,
-            &format!("guest-0: running on {from}"),
-        )
-        .await?;
-        typed(cluster, "cluster balance", true, "no migration").await?;
-        guest.until_healthy(cluster).await?;
-        guest.check_intact().await
-    });
-}
-
-#[test]
 fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
     let cluster = NamespaceCluster::build_for_migrations(HOSTS).unwrap();
     let older = cluster.lab().directory().join("qemu-without-avx2");
@@ -124,94 +90,6 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
 }
 
 #[test]
-fn a_new_vm_is_tuned_and_keeps_its_hardware_when_it_changes_and_migrates() {
-    on_three(async |cluster| {
-        let line = "vm create tuned --vcpus 2 --memory 128M --agent none --prefer-host h1 --cpu-flags -avx2,+aes \
-                    --nic network=private --disk pool=shared,size=8M";
-        typed(cluster, line, true, "").await?;
-        typed(cluster, "vm snapshot create tuned one", true, "").await?;
-        typed(cluster, "vm migrate tuned h2", true, "").await?;
-        let vm = cluster.client(1)?.get_vm("tuned").await?;
-        let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", vm_qemus(cluster, 1, &vm.id)[0]))?;
-        for expected in ["avx2=off,aes=on", r#""mq":true"#, r#""iothread":"disks""#] {
-            ensure!(arguments.contains(expected), "no {expected} in {arguments}");
-        }
-        if std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == "0\n")
-            && std::fs::read_to_string("/proc/self/status")?.contains("Seccomp:\t0")
-        {
-            ensure!(arguments.contains(r#""aio":"io_uring""#), "{arguments}");
-        }
-
-        typed(cluster, "vm update tuned --vcpus 1 --set machine=q35", true, "").await?;
-        let spec = cluster.client(0)?.get_vm("tuned").await?.spec.unwrap_or_default();
-        ensure!(
-            spec.machine.starts_with("pc-q35-") && spec.nics[0].queues == 2,
-            "{spec:?}"
-        );
-        typed(
-            cluster,
-            "vm update tuned --set machine=pc-q35-99.0",
-            false,
-            &format!("use {}", spec.machine),
-        )
-        .await?;
-        create(cluster, "older", "--replicas 2 --disk pool=default,size=8M,aio=threads").await?;
-        typed(cluster, "vm update older --set disks[disk0].aio=auto", true, "").await?;
-        for (flag, error) in [
-            ("avx512f", "support requested features"),
-            ("realized", "unknown CPU feature"),
-        ] {
-            let line =
-                format!("vm create {flag} --vcpus 1 --memory 128M --agent none --cpu qemu64 --cpu-flags +{flag},+xop");
-            typed(cluster, &line, false, error).await?;
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves() {
-    on_three(async |cluster| {
-        let client = cluster.client(0)?;
-        // It accepts one connection, and no other one after that.
-        let listens = micro_in_network(
-            "one",
-            cluster.host_name(0),
-            ("private", "10.90.1.20"),
-            "nc -l -p 7 -e /bin/sh",
-        )?;
-        let talks = "while :; do while echo touch /heard; do usleep 100000; done | nc 10.90.1.20 7; sleep 1; done";
-        let mut moves = micro_in_network("two", cluster.host_name(0), ("private", "10.90.1.21"), talks)?;
-        moves.affinity = None;
-        client.create_running(listens).await?;
-        let from = cluster.host_index(&client.create_running(moves).await?.host)?;
-        let hears = async || {
-            let words = [
-                "guest",
-                "exec",
-                "one",
-                "--",
-                "sh",
-                "-c",
-                "rm -f /heard; sleep 1; test -e /heard",
-            ];
-            let (has_heard, said) = cluster
-                .run_program(0, &cluster.programs().cli, &words, SETTLE_TIMEOUT)
-                .await?;
-            ensure!(has_heard, "{said}");
-            Ok(())
-        };
-        until("the connection", SETTLE_TIMEOUT, hears).await?;
-        for step in 1..=HOSTS {
-            let to = cluster.host_name((from + step) % HOSTS);
-            typed(cluster, &format!("vm migrate two {to}"), true, "running on").await?;
-            until("the same connection", SETTLE_TIMEOUT, hears).await?;
-        }
-        Ok(())
-    });
-}
-
-#[test]
 fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
     on_three(async |cluster| {
         let vm = create(cluster, "db", "--disk pool=default,size=8M --replicas 1").await?;
@@ -227,6 +105,129 @@ fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
+        on_three(async |cluster| {
+            let client = cluster.client(1)?;
+            let mut guest = Guest::start(cluster, 0, DiskLocation::Replicated, 256).await?;
+            let from = guest.vm.host.clone();
+            let rather = format!("--prefer-host {from}");
+            typed(cluster, &format!("vm update guest-0 {rather}"), true, "").await?;
+            let local = "--vcpus 1 --memory 128M --agent none --disk pool=default,size=8M --replicas 1";
+            typed(cluster, &format!("vm create local {local} {rather}"), true, "").await?;
+
+            // The VM whose disk would have to be copied does not wait for the end of this hour.
+            let line = format!("host prepare-shutdown {from} --migrate-for 1h --guest-timeout 1s");
+            typed(cluster, &line, true, "guest-0: running on").await?;
+            guest.until_healthy(cluster).await?;
+            guest.check_intact().await?;
+            ensure!(guest.vm.host != from && client.get_vm("local").await?.state() == State::Stopped);
+
+            typed(cluster, &format!("host activate {from}"), true, "").await?;
+            typed(cluster, "cluster balance", true, "preferred by affinity rules").await?;
+            ensure!(client.get_vm("guest-0").await?.host != from);
+            typed(
+                cluster,
+                "cluster balance --apply",
+                true,
+                &format!("guest-0: running on {from}"),
+            )
+            .await?;
+            typed(cluster, "cluster balance", true, "no migration").await?;
+            guest.until_healthy(cluster).await?;
+            guest.check_intact().await
+        });
+    }
+
+    #[test]
+    fn a_new_vm_is_tuned_and_keeps_its_hardware_when_it_changes_and_migrates() {
+        on_three(async |cluster| {
+            let line = "vm create tuned --vcpus 2 --memory 128M --agent none --prefer-host h1 --cpu-flags -avx2,+aes \
+                        --nic network=private --disk pool=shared,size=8M";
+            typed(cluster, line, true, "").await?;
+            typed(cluster, "vm snapshot create tuned one", true, "").await?;
+            typed(cluster, "vm migrate tuned h2", true, "").await?;
+            let vm = cluster.client(1)?.get_vm("tuned").await?;
+            let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", vm_qemus(cluster, 1, &vm.id)[0]))?;
+            for expected in ["avx2=off,aes=on", r#""mq":true"#, r#""iothread":"disks""#] {
+                ensure!(arguments.contains(expected), "no {expected} in {arguments}");
+            }
+            if std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == "0\n")
+                && std::fs::read_to_string("/proc/self/status")?.contains("Seccomp:\t0")
+            {
+                ensure!(arguments.contains(r#""aio":"io_uring""#), "{arguments}");
+            }
+
+            typed(cluster, "vm update tuned --vcpus 1 --set machine=q35", true, "").await?;
+            let spec = cluster.client(0)?.get_vm("tuned").await?.spec.unwrap_or_default();
+            ensure!(
+                spec.machine.starts_with("pc-q35-") && spec.nics[0].queues == 2,
+                "{spec:?}"
+            );
+            typed(
+                cluster,
+                "vm update tuned --set machine=pc-q35-99.0",
+                false,
+                &format!("use {}", spec.machine),
+            )
+            .await?;
+            create(cluster, "older", "--replicas 2 --disk pool=default,size=8M,aio=threads").await?;
+            typed(cluster, "vm update older --set disks[disk0].aio=auto", true, "").await?;
+            for (flag, error) in [
+                ("avx512f", "support requested features"),
+                ("realized", "unknown CPU feature"),
+            ] {
+                let line = format!(
+                    "vm create {flag} --vcpus 1 --memory 128M --agent none --cpu qemu64 --cpu-flags +{flag},+xop"
+                );
+                typed(cluster, &line, false, error).await?;
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves() {
+        on_three(async |cluster| {
+            let client = cluster.client(0)?;
+            // It accepts one connection, and no other one after that.
+            let listens = micro_in_network(
+                "one",
+                cluster.host_name(0),
+                ("private", "10.90.1.20"),
+                "nc -l -p 7 -e /bin/sh",
+            )?;
+            let talks = "while :; do while echo touch /heard; do usleep 100000; done | nc 10.90.1.20 7; sleep 1; done";
+            let mut moves = micro_in_network("two", cluster.host_name(0), ("private", "10.90.1.21"), talks)?;
+            moves.affinity = None;
+            client.create_running(listens).await?;
+            let from = cluster.host_index(&client.create_running(moves).await?.host)?;
+            let hears = async || {
+                let words = [
+                    "guest",
+                    "exec",
+                    "one",
+                    "--",
+                    "sh",
+                    "-c",
+                    "rm -f /heard; sleep 1; test -e /heard",
+                ];
+                let (has_heard, said) = cluster
+                    .run_program(0, &cluster.programs().cli, &words, SETTLE_TIMEOUT)
+                    .await?;
+                ensure!(has_heard, "{said}");
+                Ok(())
+            };
+            until("the connection", SETTLE_TIMEOUT, hears).await?;
+            for step in 1..=HOSTS {
+                let to = cluster.host_name((from + step) % HOSTS);
+                typed(cluster, &format!("vm migrate two {to}"), true, "running on").await?;
+                until("the same connection", SETTLE_TIMEOUT, hears).await?;
+            }
+            Ok(())
+        });
+    }
 
     #[test]
     fn a_migration_can_be_followed_and_cancelled_and_gives_way_to_a_forced_stop() {

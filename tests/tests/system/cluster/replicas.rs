@@ -65,51 +65,6 @@ async fn nothing_is_lost(cluster: &NamespaceCluster, client: &Client, id: &str, 
     Ok(vm)
 }
 
-#[test]
-fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
-    with_a_witness(async |cluster, client| {
-        let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
-        let journal = Journal::follow(cluster, &id);
-        let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
-        let (owner, replica) = primary_and_replica(cluster, &first)?;
-
-        // The replica fails. The guest goes on in the same process, and the replica catches up.
-        replica_daemons(cluster, replica)
-            .into_iter()
-            .try_for_each(|pid| signal(pid, Signal::KILL))?;
-        let again = nothing_is_lost(cluster, &client, &id, &journal).await?;
-        ensure!(again.pid == first.pid, "{again:?}");
-
-        // After a shutdown the copies are known to be equal, and the VM is protected from its first instruction.
-        client.stop_vm(&id, false).await?;
-        client.start_vm(&id).await?;
-        let vm = nothing_is_lost(cluster, &client, &id, &journal).await?;
-
-        let cut = Instant::now();
-        cluster.lab()[owner].power_cut()?;
-        let moved = until_failed_over(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
-        report_elapsed("a VM with a replica runs elsewhere", cut);
-        let said = journal.until_more_writes().await?;
-        ensure!(said.lost == 0 && said.boots == 3, "{said:?}");
-        let (_, shown) = typed(cluster, replica, "vm get db").await?;
-        let alone = format!(
-            "not protected: only {} is in sync; replica on {} is out of sync since 2",
-            moved.host, vm.host
-        );
-        ensure!(shown.contains(&alone), "{shown}");
-
-        cluster.boot_host(owner)?;
-        let back = nothing_is_lost(cluster, &client, &id, &journal).await?;
-        ensure!(back.pid == moved.pid, "{back:?}");
-
-        client.delete_vm(&id, true).await?;
-        for host in [owner, replica] {
-            ensure!(files_of(cluster, host, &vm)?.is_empty() && replica_daemons(cluster, host).is_empty());
-        }
-        Ok(())
-    });
-}
-
 /// The names in a host's pool that belong to a VM.
 fn files_of(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<Vec<String>> {
     let entries = std::fs::read_dir(cluster.local_pool(host))?.flatten();
@@ -179,6 +134,51 @@ async fn reboot(cluster: &NamespaceCluster, client: &Client, host: usize) -> Res
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
+        with_a_witness(async |cluster, client| {
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::follow(cluster, &id);
+            let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            let (owner, replica) = primary_and_replica(cluster, &first)?;
+
+            // The replica fails. The guest goes on in the same process, and the replica catches up.
+            replica_daemons(cluster, replica)
+                .into_iter()
+                .try_for_each(|pid| signal(pid, Signal::KILL))?;
+            let again = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(again.pid == first.pid, "{again:?}");
+
+            // After a shutdown the copies are known to be equal, and the VM is protected from its first instruction.
+            client.stop_vm(&id, false).await?;
+            client.start_vm(&id).await?;
+            let vm = nothing_is_lost(cluster, &client, &id, &journal).await?;
+
+            let cut = Instant::now();
+            cluster.lab()[owner].power_cut()?;
+            let moved = until_failed_over(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
+            report_elapsed("a VM with a replica runs elsewhere", cut);
+            let said = journal.until_more_writes().await?;
+            ensure!(said.lost == 0 && said.boots == 3, "{said:?}");
+            let (_, shown) = typed(cluster, replica, "vm get db").await?;
+            let alone = format!(
+                "not protected: only {} is in sync; replica on {} is out of sync since 2",
+                moved.host, vm.host
+            );
+            ensure!(shown.contains(&alone), "{shown}");
+
+            cluster.boot_host(owner)?;
+            let back = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(back.pid == moved.pid, "{back:?}");
+
+            client.delete_vm(&id, true).await?;
+            for host in [owner, replica] {
+                ensure!(files_of(cluster, host, &vm)?.is_empty() && replica_daemons(cluster, host).is_empty());
+            }
+            Ok(())
+        });
+    }
 
     #[test]
     fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {

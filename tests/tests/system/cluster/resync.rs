@@ -3,7 +3,9 @@
 use anyhow::Result;
 use plasmavmc_proto::api::CreateVmRequest;
 use plasmavmc_proto::api::{DiskBus, HaPolicy};
+use plasmavmc_tests::access::confinement::confined_uid;
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::replicas::{primary_and_replica, replica_daemons};
 use plasmavmc_tests::snapshots::run_script;
 
 use super::replicas::with_a_witness;
@@ -27,7 +29,7 @@ async fn script(cluster: &NamespaceCluster, host: usize, steps: &str) -> Result<
 
 #[test]
 fn a_stopped_vm_gets_a_replica_with_every_branch_of_its_snapshots() {
-    with_a_witness(async |cluster, _| {
+    with_a_witness(async |cluster, client| {
         let steps = r#"
         create --disk pool=default,size=1024G
         io 1 'write -P 1 0 2M'; plasmavmc vm snapshot create db one
@@ -40,7 +42,9 @@ fn a_stopped_vm_gets_a_replica_with_every_branch_of_its_snapshots() {
         # The replica has lost the seals that both had.
         rm ${POOLS[1]}/*.layer-*; plasmavmc vm start db; protected; soon identical
         says 'two .* h.,h.' plasmavmc vm snapshot list db"#;
-        script(cluster, 0, steps).await
+        script(cluster, 0, steps).await?;
+        let (_, replica) = primary_and_replica(cluster, &client.get_vm("db").await?)?;
+        confined_uid(replica_daemons(cluster, replica)[0]).map(drop)
     });
 }
 

@@ -1,11 +1,9 @@
 //! Snapshots of real guests. `torture layers` adds faults.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskBus};
-use plasmavmc_tests::failover::until_failed_over;
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, SHARED_POOL, micro_request, pool_disk};
-use plasmavmc_tests::replicas::{Journal, PROTECTED_TIMEOUT, primary_and_replica, until_protected};
-use plasmavmc_tests::snapshots::{run_script, two_disk_guest};
+use plasmavmc_tests::snapshots::run_script;
 
 pub fn with(cluster: Result<NamespaceCluster>, test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
     let cluster = cluster.unwrap();
@@ -39,60 +37,6 @@ put() { soon guest $1 "echo $2 | dd of=/dev/\$(ls /dev | grep -m1 '^[sv]da') bs=
 has() { soon says "^$2\$" guest $1 "dd if=/dev/\$(ls /dev | grep -m1 '^[sv]da') bs=1M skip=${3:-0} count=1 iflag=direct 2>/dev/null | tr -d '\0'; echo"; }
 layers() { [[ $(ls $POOL | grep -c "$1.*layer-") == $2 ]]; }
 "#;
-
-#[test]
-fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
-    with(NamespaceCluster::build_rebootable(3), async |cluster| {
-        let id = cluster
-            .client(0)?
-            .create_running(two_disk_guest("db", "default", 2)?)
-            .await?
-            .id;
-        let journal = Journal::follow(cluster, &id);
-        let vm = until_protected(&cluster.client(0)?, &id).await?;
-        let (owner, replica) = primary_and_replica(cluster, &vm)?;
-        plasmavmc_tests::access::confinement::confined_uid(
-            plasmavmc_tests::replicas::replica_daemons(cluster, replica)[0],
-        )?;
-        let (third, before) = (3 - owner - replica, journal.until_more_writes().await?.newest);
-        let taken =
-            "plasmavmc vm snapshot create db one; says 'one .* [a-z0-9-]+,[a-z0-9-]+' plasmavmc vm snapshot list db";
-        run_script(cluster, third, taken).await?;
-        let moment = before..=journal.until_more_writes().await?.newest;
-        journal.until_more_writes().await?;
-
-        cluster.lab()[owner].power_cut()?;
-        until_failed_over(cluster, third, &vm, PROTECTED_TIMEOUT).await?;
-        ensure!(journal.until_more_writes().await?.setbacks.is_empty());
-        let revert = "plasmavmc vm snapshot revert db one --discard-undo; plasmavmc vm start db --wait=agent";
-        run_script(cluster, third, revert).await?;
-        let first = journal.until_more_writes().await?.setbacks;
-        ensure!(first.len() == 1 && moment.contains(&first[0]), "{first:?} {moment:?}");
-
-        // This host has never had the disks.
-        cluster.boot_host(owner)?;
-        until_protected(&cluster.client(third)?, &id).await?;
-        run_script(
-            cluster,
-            third,
-            &format!("plasmavmc vm migrate db {}", cluster.host_name(third)),
-        )
-        .await?;
-        ensure!(journal.until_more_writes().await?.setbacks == first);
-        run_script(cluster, third, revert).await?;
-        let said = journal.until_more_writes().await?;
-        ensure!(said.setbacks == [first[0]; 2] && said.faults.is_empty(), "{said:?}");
-
-        // The replica has been brought back to the snapshot, too.
-        let vm = until_protected(&cluster.client(owner)?, &id).await?;
-        journal.until_more_writes().await?;
-        cluster.lab()[third].power_cut()?;
-        until_failed_over(cluster, owner, &vm, PROTECTED_TIMEOUT).await?;
-        let last = journal.until_more_writes().await?;
-        ensure!(last.setbacks == said.setbacks && last.faults.is_empty(), "{last:?}");
-        Ok(())
-    });
-}
 
 mod slow {
     use super::*;

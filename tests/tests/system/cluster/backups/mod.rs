@@ -23,10 +23,36 @@ fn typed(has_tpm: bool, steps: &'static str) {
 }
 
 #[test]
-fn a_backup_reads_what_has_changed_and_brings_back_everything() {
-    typed(
-        false,
-        r#"
+fn a_link_on_the_share_of_a_target_is_not_followed() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let steps = "mkdir share mounted private; ln -s $LAB/private share/vms; bindfs share mounted
+             refuses 'symbolic link on a shared file system' plasmavmc backup target add linked $LAB/mounted/vms
+             [[ -z $(ls private) ]]; plasmavmc backup target add plain $LAB/mounted/plain; umount -l mounted";
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
+fn a_device_on_the_share_of_a_target_is_not_opened() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        // Only root of the machine can make one.
+        let steps = "mkdir share mounted; mknod -m 666 share/null c 1 3 || exit 0
+             bindfs -o dev,entry_timeout=0,attr_timeout=0 share mounted
+             plasmavmc backup target add nas $LAB/mounted/vms; plasmavmc backup target check nas
+             mv share/null share/vms/config; cat mounted/vms/config || cat mounted/vms/config
+             refuses 'Permission denied' plasmavmc backup target check nas; umount -l mounted";
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_backup_reads_what_has_changed_and_brings_back_everything() {
+        typed(
+            false,
+            r#"
         refuses 'no backup target is configured' plasmavmc backup create web
         plasmavmc backup target add nas $LAB/nas >key
         says 'confirm the key' plasmavmc cluster status
@@ -79,34 +105,8 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         refuses 'specify its key' plasmavmc backup target add again $LAB/nas
         refuses 'wrong key' plasmavmc backup target add again $LAB/nas --key-file - <<<wrong
         refuses 'no repository' plasmavmc backup target add again $LAB/typo --key-file key; [[ ! -e typo ]]"#,
-    );
-}
-
-#[test]
-fn a_link_on_the_share_of_a_target_is_not_followed() {
-    with(NamespaceCluster::build(1), async |cluster| {
-        let steps = "mkdir share mounted private; ln -s $LAB/private share/vms; bindfs share mounted
-             refuses 'symbolic link on a shared file system' plasmavmc backup target add linked $LAB/mounted/vms
-             [[ -z $(ls private) ]]; plasmavmc backup target add plain $LAB/mounted/plain; umount -l mounted";
-        run_script(cluster, 0, steps).await.map(drop)
-    });
-}
-
-#[test]
-fn a_device_on_the_share_of_a_target_is_not_opened() {
-    with(NamespaceCluster::build(1), async |cluster| {
-        // Only root of the machine can make one.
-        let steps = "mkdir share mounted; mknod -m 666 share/null c 1 3 || exit 0
-             bindfs -o dev,entry_timeout=0,attr_timeout=0 share mounted
-             plasmavmc backup target add nas $LAB/mounted/vms; plasmavmc backup target check nas
-             mv share/null share/vms/config; cat mounted/vms/config || cat mounted/vms/config
-             refuses 'Permission denied' plasmavmc backup target check nas; umount -l mounted";
-        run_script(cluster, 0, steps).await.map(drop)
-    });
-}
-
-mod slow {
-    use super::*;
+        );
+    }
 
     #[test]
     fn a_plan_makes_a_backup_and_boots_it_and_tpm_and_uefi_variables_come_back() {

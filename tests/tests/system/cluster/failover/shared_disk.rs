@@ -58,29 +58,29 @@ fn signal_all(pids: &[u32], with: Signal) -> Result<()> {
     pids.iter().try_for_each(|pid| signal(*pid, with))
 }
 
-#[test]
-fn a_guest_counts_on_elsewhere_and_its_disk_never_forks() {
-    on_a_shared_pool(|cluster, sampler| async move {
-        let leads = leader(&cluster, 0).await?;
-        let victim = (leads + 1) % 3;
-        let (vm, reader, first) = counting_on(&cluster, victim, "counter").await?;
-        // The host is cut off, not dead: its guest is frozen with the disk open, and is killed because of the next
-        // owner's claim.
-        let mainland: Vec<usize> = (0..3).filter(|host| *host != victim).collect();
-        let cut = Instant::now();
-        cluster.lab().partition(&[&[victim], &mainland])?;
-        let moved = until_failed_over(&cluster, leads, &vm, ELSEWHERE_TIMEOUT).await?;
-        report_elapsed("a guest with a shared disk runs elsewhere", cut);
-        ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
-        went_on_once(&reader, &first, 2).await?;
-        ensure!(cluster.qemus(victim).is_empty(), "its claim did not end the old one");
-        ensure!(sampler.double_runs().is_empty(), "{:?}", sampler.double_runs());
-        Ok(())
-    });
-}
-
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_guest_counts_on_elsewhere_and_its_disk_never_forks() {
+        on_a_shared_pool(|cluster, sampler| async move {
+            let leads = leader(&cluster, 0).await?;
+            let victim = (leads + 1) % 3;
+            let (vm, reader, first) = counting_on(&cluster, victim, "counter").await?;
+            // The host is cut off, not dead: its guest is frozen with the disk open, and is killed because of the next
+            // owner's claim.
+            let mainland: Vec<usize> = (0..3).filter(|host| *host != victim).collect();
+            let cut = Instant::now();
+            cluster.lab().partition(&[&[victim], &mainland])?;
+            let moved = until_failed_over(&cluster, leads, &vm, ELSEWHERE_TIMEOUT).await?;
+            report_elapsed("a guest with a shared disk runs elsewhere", cut);
+            ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
+            went_on_once(&reader, &first, 2).await?;
+            ensure!(cluster.qemus(victim).is_empty(), "its claim did not end the old one");
+            ensure!(sampler.double_runs().is_empty(), "{:?}", sampler.double_runs());
+            Ok(())
+        });
+    }
 
     /// With server and guard stopped, nothing can freeze the guest: only the locks of its image prevent a second one.
     #[test]

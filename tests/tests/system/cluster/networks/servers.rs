@@ -57,14 +57,6 @@ soon guest visitor 'ping -c 1 -W 1 192.0.2.2'
 refuses '100% packet loss' guest visitor 'ping -c 1 -W 1 10.77.0.1'
 "#;
 
-#[test]
-fn a_name_server_answers_over_udp_and_a_visitor_reaches_only_the_internet() {
-    with(NamespaceCluster::build(2), async |cluster| {
-        let script = format!("GUEST={:?}{MICRO}{STEPS}", guest_dir("micro")?);
-        run_script(cluster, 0, &script).await.map(drop)
-    });
-}
-
 /// Each ping is filled with the letter Z.
 const ENCRYPTED: &str = r#"
 plasmavmc network create secret --encrypted
@@ -104,4 +96,16 @@ fn an_encrypted_network_has_no_plain_text_between_hosts() {
         let script = format!("GUEST={:?}{MICRO}{ENCRYPTED}", guest_dir("micro")?);
         run_script(cluster, 0, &script).await.map(drop)
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_name_server_answers_over_udp_and_a_visitor_reaches_only_the_internet() {
+        with(NamespaceCluster::build(2), async |cluster| {
+            let script = format!("GUEST={:?}{MICRO}{STEPS}", guest_dir("micro")?);
+            run_script(cluster, 0, &script).await.map(drop)
+        });
+    }
 }

@@ -79,64 +79,6 @@ fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
 const ROOM_MB: u64 = 136;
 const WANTED_MB: u64 = 60;
 
-#[test]
-fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
-    let cluster = NamespaceCluster::build_with_pool(1, HostDiskKind::Limited { mib: 400 }).unwrap();
-    let outcome = cluster.run(async || {
-        cluster.form().await?;
-        let client = cluster.client(0)?;
-        let disk = cluster.lab()[0].disk_from_outside();
-        // The store takes its reserve a moment after its start, which would leave less than `ROOM_MB`.
-        run_script(&cluster, 0, "soon says . find $POOL/../.. -name reserve_file").await?;
-        let beside = disk.join("beside");
-        let taken = free_mb(disk)?.checked_sub(ROOM_MB).context("the disk is too small")?;
-        std::fs::write(&beside, vec![0xa5_u8; usize::try_from(taken << 20)?])?;
-        let elsewhere = workload_guest("elsewhere", "count-disk", SHARED_POOL, 8)?;
-        let elsewhere = client.create_running(elsewhere).await?;
-        let mut request = workload_guest("fills", "fill-disk", "default", WANTED_MB)?;
-        // Direct I/O on a tmpfs does not work with every kernel.
-        request.disks[0].set_cache(DiskCache::Writeback);
-        let mut late = bare_vm_request("late");
-        late.disks.clone_from(&request.disks);
-        let fills = client.create_running(request).await?;
-        let paused = client.until_vm(&fills.id, "it to wait", BOOT, is_paused).await?;
-        println!("measured: {} MiB are left: {}", free_mb(disk)?, paused.reason);
-        until_warned(&client).await?;
-        // The store still has enough space. New VMs are not started there, and guests elsewhere continue.
-        let late = client.create_vm(late).await?;
-        let waits = |vm: &Vm| vm.state() == State::Starting && vm.reason.contains(SHORT);
-        client
-            .until_vm(&late.id, "it to wait with its start", SOON, waits)
-            .await?;
-        let step = client.operation(&late.operation).await?.step;
-        ensure!(step.contains(SHORT), "{step}");
-        let counts = start_ledger_reader(&cluster, "elsewhere")?;
-        let seen = until_ledger_entry(&counts, "it to count", |_| true).await?.count;
-        until_ledger_entry(&counts, "it to go on", |entry| entry.count > seen + 10).await?;
-
-        // The restarted server knows why the VM is paused.
-        cluster.server(0).context("a server")?.kill();
-        cluster.start_server(0, &[])?;
-        cluster.until_formed(0, 1).await?;
-        client.until_vm(&fills.id, "it to wait still", SOON, is_paused).await?;
-        let freed = Instant::now();
-        std::fs::remove_file(&beside)?;
-        client.until_vm_state(&fills.id, State::Running, SOON).await?;
-        report_elapsed("a VM that waited for room goes on", freed);
-        let image = disk.join(format!("plasmavmc/pools/default/fills.{}", fills.id));
-        until_written(&image).await?;
-        client.until_vm_state(&late.id, State::Running, SOON).await?;
-        for before in [&fills, &elsewhere] {
-            let now = client.get_vm(&before.id).await?;
-            ensure!(now.state() == State::Running && now.pid == before.pid, "{now:?}");
-        }
-        Ok(())
-    });
-    if let Err(error) = outcome {
-        panic!("{error:?}");
-    }
-}
-
 /// The start of the message about the pool.
 const SHORT: &str = "pool default has";
 
@@ -173,6 +115,64 @@ fn free_mb(disk: &Path) -> Result<u64> {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
+        let cluster = NamespaceCluster::build_with_pool(1, HostDiskKind::Limited { mib: 400 }).unwrap();
+        let outcome = cluster.run(async || {
+            cluster.form().await?;
+            let client = cluster.client(0)?;
+            let disk = cluster.lab()[0].disk_from_outside();
+            // The store takes its reserve a moment after its start, which would leave less than `ROOM_MB`.
+            run_script(&cluster, 0, "soon says . find $POOL/../.. -name reserve_file").await?;
+            let beside = disk.join("beside");
+            let taken = free_mb(disk)?.checked_sub(ROOM_MB).context("the disk is too small")?;
+            std::fs::write(&beside, vec![0xa5_u8; usize::try_from(taken << 20)?])?;
+            let elsewhere = workload_guest("elsewhere", "count-disk", SHARED_POOL, 8)?;
+            let elsewhere = client.create_running(elsewhere).await?;
+            let mut request = workload_guest("fills", "fill-disk", "default", WANTED_MB)?;
+            // Direct I/O on a tmpfs does not work with every kernel.
+            request.disks[0].set_cache(DiskCache::Writeback);
+            let mut late = bare_vm_request("late");
+            late.disks.clone_from(&request.disks);
+            let fills = client.create_running(request).await?;
+            let paused = client.until_vm(&fills.id, "it to wait", BOOT, is_paused).await?;
+            println!("measured: {} MiB are left: {}", free_mb(disk)?, paused.reason);
+            until_warned(&client).await?;
+            // The store still has enough space. New VMs are not started there, and guests elsewhere continue.
+            let late = client.create_vm(late).await?;
+            let waits = |vm: &Vm| vm.state() == State::Starting && vm.reason.contains(SHORT);
+            client
+                .until_vm(&late.id, "it to wait with its start", SOON, waits)
+                .await?;
+            let step = client.operation(&late.operation).await?.step;
+            ensure!(step.contains(SHORT), "{step}");
+            let counts = start_ledger_reader(&cluster, "elsewhere")?;
+            let seen = until_ledger_entry(&counts, "it to count", |_| true).await?.count;
+            until_ledger_entry(&counts, "it to go on", |entry| entry.count > seen + 10).await?;
+
+            // The restarted server knows why the VM is paused.
+            cluster.server(0).context("a server")?.kill();
+            cluster.start_server(0, &[])?;
+            cluster.until_formed(0, 1).await?;
+            client.until_vm(&fills.id, "it to wait still", SOON, is_paused).await?;
+            let freed = Instant::now();
+            std::fs::remove_file(&beside)?;
+            client.until_vm_state(&fills.id, State::Running, SOON).await?;
+            report_elapsed("a VM that waited for room goes on", freed);
+            let image = disk.join(format!("plasmavmc/pools/default/fills.{}", fills.id));
+            until_written(&image).await?;
+            client.until_vm_state(&late.id, State::Running, SOON).await?;
+            for before in [&fills, &elsewhere] {
+                let now = client.get_vm(&before.id).await?;
+                ensure!(now.state() == State::Running && now.pid == before.pid, "{now:?}");
+            }
+            Ok(())
+        });
+        if let Err(error) = outcome {
+            panic!("{error:?}");
+        }
+    }
 
     #[test]
     fn a_full_disk_of_the_leader_costs_an_election() {

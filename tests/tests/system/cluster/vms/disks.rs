@@ -65,54 +65,6 @@ fn disks_that_are_kept_are_given_to_another_vm_by_what_was_printed() {
     });
 }
 
-#[test]
-fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
-    with_cluster(1, |cluster| async move {
-        let client = cluster.client(0)?;
-        let vm = client.create_running(micro_request("plugs", "")?).await?;
-        let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
-        client.until_vm(&vm.id, "its agent to answer", BOOT, answers).await?;
-        let qemu = only_qemu(&cluster, &vm)?;
-        let opens = |volume: &str| -> Result<bool> {
-            let files = std::fs::read_dir(format!("/proc/{qemu}/fd"))?;
-            let files = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
-            let mut names = files.map(|file| file.display().to_string());
-            Ok(names.any(|name| name.contains(volume)))
-        };
-        let said = typed(&cluster, "vm update plugs --disk pool=default,size=8M --nic user").await?;
-        ensure!(!said.contains("restart to apply"), "{said}");
-        ensure!(opens("plugs-disk0")?, "QEMU does not have the disk");
-        typed(&cluster, "vm update plugs --set disks[disk0].size_mb=16M").await?;
-        let said = typed(&cluster, "vm update plugs --set disks[disk0].bandwidth_mb=50M").await?;
-        ensure!(!said.contains("restart to apply"), "{said}");
-        typed(&cluster, "vm update plugs --disk pool=default,size=8M").await?;
-        ensure!(opens("plugs-disk1")?, "QEMU does not have the second disk");
-        typed(&cluster, "vm update plugs --remove disk1 --remove net0").await?;
-        ensure!(!opens("plugs-disk1")?, "QEMU still has the second disk");
-        let said = typed(&cluster, "vm update plugs --memory 300M").await?;
-        ensure!(said.contains("restart to apply: memory_mb"), "{said}");
-        // It is the first disk, so the guest may have booted from it.
-        let said = typed(&cluster, "vm update plugs --remove disk0").await?;
-        ensure!(said.contains("disks.disk0"), "{said}");
-        ensure!(opens("plugs-disk0")?, "QEMU has lost the disk");
-        let kept = listed(&cluster, "plugs-disk0").await?;
-        ensure!(kept[5..] == ["plugs", "(disk0)"], "{kept:?}");
-        ensure!(only_qemu(&cluster, &vm)? == qemu, "it was started anew");
-
-        // The disk grows while the VM is off.
-        typed(&cluster, "vm stop plugs --force").await?;
-        typed(&cluster, "vm update plugs --disk pool=default,volume=more,size=8M").await?;
-        typed(&cluster, "vm start plugs").await?;
-        typed(&cluster, "vm stop plugs --force").await?;
-        typed(&cluster, "vm update plugs --set disks[disk0].size_mb=24M").await?;
-        typed(&cluster, "vm start plugs").await?;
-        let shrunk = typed(&cluster, "vm update plugs --set disks[disk0].size_mb=8M").await;
-        let refused = shrunk.err().context("it shrinks")?;
-        ensure!(format!("{refused:#}").contains("disks cannot shrink"), "{refused:#}");
-        Ok(())
-    });
-}
-
 /// What `volume list` prints about a volume, column by column.
 async fn listed(cluster: &LoopbackCluster, volume: &str) -> Result<Vec<String>> {
     let printed = typed(cluster, "volume list").await?;
@@ -160,4 +112,56 @@ fn volumes_that_no_vm_has_any_more_are_shown_with_their_past_and_can_be_deleted(
         typed(&cluster, "vm delete web --force --yes").await?;
         Ok(())
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
+        with_cluster(1, |cluster| async move {
+            let client = cluster.client(0)?;
+            let vm = client.create_running(micro_request("plugs", "")?).await?;
+            let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
+            client.until_vm(&vm.id, "its agent to answer", BOOT, answers).await?;
+            let qemu = only_qemu(&cluster, &vm)?;
+            let opens = |volume: &str| -> Result<bool> {
+                let files = std::fs::read_dir(format!("/proc/{qemu}/fd"))?;
+                let files = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
+                let mut names = files.map(|file| file.display().to_string());
+                Ok(names.any(|name| name.contains(volume)))
+            };
+            let said = typed(&cluster, "vm update plugs --disk pool=default,size=8M --nic user").await?;
+            ensure!(!said.contains("restart to apply"), "{said}");
+            ensure!(opens("plugs-disk0")?, "QEMU does not have the disk");
+            typed(&cluster, "vm update plugs --set disks[disk0].size_mb=16M").await?;
+            let said = typed(&cluster, "vm update plugs --set disks[disk0].bandwidth_mb=50M").await?;
+            ensure!(!said.contains("restart to apply"), "{said}");
+            typed(&cluster, "vm update plugs --disk pool=default,size=8M").await?;
+            ensure!(opens("plugs-disk1")?, "QEMU does not have the second disk");
+            typed(&cluster, "vm update plugs --remove disk1 --remove net0").await?;
+            ensure!(!opens("plugs-disk1")?, "QEMU still has the second disk");
+            let said = typed(&cluster, "vm update plugs --memory 300M").await?;
+            ensure!(said.contains("restart to apply: memory_mb"), "{said}");
+            // It is the first disk, so the guest may have booted from it.
+            let said = typed(&cluster, "vm update plugs --remove disk0").await?;
+            ensure!(said.contains("disks.disk0"), "{said}");
+            ensure!(opens("plugs-disk0")?, "QEMU has lost the disk");
+            let kept = listed(&cluster, "plugs-disk0").await?;
+            ensure!(kept[5..] == ["plugs", "(disk0)"], "{kept:?}");
+            ensure!(only_qemu(&cluster, &vm)? == qemu, "it was started anew");
+
+            // The disk grows while the VM is off.
+            typed(&cluster, "vm stop plugs --force").await?;
+            typed(&cluster, "vm update plugs --disk pool=default,volume=more,size=8M").await?;
+            typed(&cluster, "vm start plugs").await?;
+            typed(&cluster, "vm stop plugs --force").await?;
+            typed(&cluster, "vm update plugs --set disks[disk0].size_mb=24M").await?;
+            typed(&cluster, "vm start plugs").await?;
+            let shrunk = typed(&cluster, "vm update plugs --set disks[disk0].size_mb=8M").await;
+            let refused = shrunk.err().context("it shrinks")?;
+            ensure!(format!("{refused:#}").contains("disks cannot shrink"), "{refused:#}");
+            Ok(())
+        });
+    }
 }
