@@ -41,6 +41,16 @@ pub const NAMESPACE_TOOLS: &[Program] = &[
         used_for: "cutting hosts off from each other",
     },
     Program {
+        name: "losetup",
+        package: "mount",
+        used_for: "disks that lose their page cache in a power cut",
+    },
+    Program {
+        name: "curl",
+        package: "curl",
+        used_for: "calling servers and guests over HTTP",
+    },
+    Program {
         name: "ssh",
         package: "openssh-client",
         used_for: "logging into guests",
