@@ -95,6 +95,9 @@ pub enum HostAction {
         attempt: AttemptId,
         why: KillReason,
     },
+    /// Kill the QEMU of the start in progress, without waiting for its monitor. [`super::MachineActivity::Launch`] goes
+    /// on until nothing of it is left.
+    AbortLaunch { vm: VmId },
     /// Execute a command on a running machine. It ends with an outcome, or when the process is gone.
     Command(Box<CommandRequest>),
     /// Ask the guest to power off, as in a graceful stop, because this host is shutting down. The desired power stays
@@ -130,6 +133,7 @@ impl HostAction {
             | HostAction::Thaw { vm, .. }
             | HostAction::SetLease { vm, .. }
             | HostAction::Kill { vm, .. }
+            | HostAction::AbortLaunch { vm }
             | HostAction::StopForShutdown { vm, .. }
             | HostAction::CleanUp { vm, .. }
             | HostAction::Retry { vm, .. } => *vm,

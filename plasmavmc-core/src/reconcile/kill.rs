@@ -5,7 +5,7 @@
 use plasmavmc_types::{DesiredPower, ObservedState, OperationKind, PauseCause, QemuRunState};
 
 use super::context::{PlacedVm, VmContext};
-use super::input::{MachinePhase, ObservedMachine};
+use super::input::{MachineActivity, MachinePhase, ObservedMachine};
 use super::{HostAction, KillReason, hang, host_shutdown};
 use crate::vms::conditions;
 
@@ -26,6 +26,17 @@ pub(super) fn next_action(context: &VmContext<'_>) -> Option<HostAction> {
     kill_reason(&placed, machine).map(kill)
 }
 
+/// A QEMU may wait for its disks for minutes before it becomes a machine, so it is not awaited only to be killed then.
+pub(super) fn abort_launch(context: &VmContext<'_>) -> Option<HostAction> {
+    let is_unwanted = || {
+        context.vm.stored.is_deleted()
+            || newer_placement(context).is_some()
+            || context.placed_here().is_some_and(|placed| !placed.should_run_here())
+    };
+    let is_launching = context.local.activity == Some(MachineActivity::Launch);
+    (is_launching && is_unwanted()).then_some(HostAction::AbortLaunch { vm: context.id })
+}
+
 /// Whether a newer claim or placement replaces this machine; returns the proof. Attempts are claimed before they are
 /// launched, so a status that names another attempt is newer. And a VM is placed elsewhere only after it was here.
 /// Missing data proves nothing.
@@ -39,6 +50,16 @@ fn superseded_by(context: &VmContext<'_>, machine: &ObservedMachine) -> Option<S
         return Some("the incoming migration has ended".to_owned());
     }
     context.vm.stored.record.as_ref()?;
+    context.vm.stored.placement.as_ref()?;
+    let status = context.vm.stored.status.as_ref()?;
+    let claimed = status.value.attempt;
+    newer_placement(context).or_else(|| {
+        (claimed != machine.attempt).then(|| format!("claimed for attempt {claimed} (revision {})", status.revision))
+    })
+}
+
+/// The proof that the VM was placed on another host, or again on this one, after it was claimed.
+fn newer_placement(context: &VmContext<'_>) -> Option<String> {
     let placement = context.vm.stored.placement.as_ref()?;
     let status = context.vm.stored.status.as_ref()?;
     let (incarnation, revision) = (placement.value.incarnation, placement.revision);
@@ -48,13 +69,8 @@ fn superseded_by(context: &VmContext<'_>, machine: &ObservedMachine) -> Option<S
             "placed on host {host} as incarnation {incarnation} (revision {revision})"
         ));
     }
-    if status.value.incarnation < incarnation {
-        return Some(format!(
-            "placed again as incarnation {incarnation} (revision {revision})"
-        ));
-    }
-    let claimed = status.value.attempt;
-    (claimed != machine.attempt).then(|| format!("claimed for attempt {claimed} (revision {})", status.revision))
+    (status.value.incarnation < incarnation)
+        .then(|| format!("placed again as incarnation {incarnation} (revision {revision})"))
 }
 
 fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillReason> {

@@ -99,7 +99,7 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
         }
     }
     if context.local.activity.is_some() {
-        return None;
+        return kill::abort_launch(context);
     }
     if let Some(clear) = context.forget_exited_machine() {
         return Some(clear);

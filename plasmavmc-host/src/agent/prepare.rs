@@ -198,6 +198,8 @@ pub enum StartError {
     StorageUnresponsive(#[from] StorageUnresponsive),
     #[error("preparing the VM timed out after {} s", .timeout.as_secs())]
     TimedOut { timeout: Duration },
+    #[error("the start was cancelled")]
+    Cancelled,
     #[error(transparent)]
     Machine(MachineError),
 }
@@ -225,6 +227,7 @@ impl StartError {
             | Self::KvmLost(_) => false,
             Self::StorageUnresponsive(_)
             | Self::TimedOut { .. }
+            | Self::Cancelled
             | Self::Networks(_)
             | Self::Device { .. }
             | Self::ImageCopy(_)

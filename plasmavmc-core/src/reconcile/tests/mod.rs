@@ -248,6 +248,7 @@ fn word(action: Option<&HostAction>) -> String {
             } => "stop".to_owned(),
             other => format!("{other:?}").to_lowercase(),
         },
+        HostAction::AbortLaunch { .. } => "abort launch".to_owned(),
         HostAction::CleanUp { .. } => "clear".to_owned(),
         HostAction::Retry { at_ms, .. } => format!("retry in {} ms", at_ms.saturating_sub(NOW_MS)),
     }

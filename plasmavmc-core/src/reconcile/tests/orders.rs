@@ -247,6 +247,23 @@ fn stopping_what_has_no_process_is_done_at_once() {
 }
 
 #[test]
+fn a_launch_is_aborted_by_a_forced_stop_a_failover_or_a_deletion() {
+    let starting = Cluster::with_hosts(2)
+        .with_vm(1)
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Starting);
+    let launching = ReconcileFixture::of(starting).local(|local| local.activity = Some(MachineActivity::Launch));
+    launching.check("nothing");
+    launching.clone().ordered(PULL).written("take").check("abort launch");
+    let elsewhere = launching.clone().cluster(|cluster| cluster.with_placement(1, 2));
+    elsewhere.check("abort launch");
+    let back = elsewhere.cluster(|cluster| cluster.with_placement(1, 1));
+    back.check("abort launch");
+    let deleted = launching.cluster(|cluster| cluster.with_deleted_vm(1));
+    deleted.check("abort launch");
+}
+
+#[test]
 fn a_restart_stops_and_starts_and_waits_for_the_agent() {
     let taken = ReconcileFixture::running().ordered(RESTART).written("take running");
     taken.check("ask and stop");

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{
-    CpuModel, DirectBoot, Disk, DiskLocation, HostId, ObservedState, OperationState, Placement, QemuExit,
-    RestartPolicy, ShortName, VmId,
+    CpuModel, DesiredPower, DirectBoot, Disk, DiskBus, DiskLocation, HostId, LiveRestore, ObservedState, OperationKind,
+    OperationState, Placement, PoolName, QemuExit, RestartPolicy, ShortName, VmId,
 };
 use rustix::process::{Signal, kill_process, test_kill_process};
 use uuid::Uuid;
@@ -249,6 +250,64 @@ fn a_start_that_finds_its_directory_taken_waits_until_it_is_free() {
         let running = place.until_running(vm).await;
         assert_eq!(running.crashes_at_ms, Vec::<u64>::new(), "to wait is no crash");
         assert_eq!(place.until_ended(create, SOON).await.state, OperationState::Done);
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_deleted_vm_whose_start_waits_for_its_backup_is_killed() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let name = ShortName::new("root").unwrap();
+        let location = DiskLocation::Volume {
+            pool: PoolName::new("default").unwrap(),
+            volume: name.clone(),
+        };
+        let mut root = Disk::new(name, location, 16);
+        // QEMU reads the partition table of such a disk before its monitor responds.
+        root.bus = DiskBus::Sata;
+        let spec = small_with("waits", |fields| fields.disks = vec![root]);
+        let (vm, job) = place.create(spec).await;
+        place.until_running(vm).await;
+        let stop = place.ask(vm, OperationKind::Stop { force: true }, SOON).await;
+        place.until_ended(stop, SOON).await;
+        let layer = format!("root.{vm}.layer-{}", snapshots::tag(job));
+        let rebased = std::process::Command::new("qemu-img")
+            .args(["rebase", "-u", "-F", "qcow2", "-b", &layer])
+            .arg(place.pool().join(format!("root.{vm}")))
+            .status();
+        assert!(rebased.unwrap().success());
+        let restore = LiveRestore {
+            job,
+            target: ShortName::new("gone").unwrap(),
+            backup: String::new(),
+            sizes: [("root".to_owned(), 16 << 20)].into(),
+            data_bytes: 0,
+            copied_bytes: 0,
+            problem: None,
+        };
+        let write = place.cache.read(|view| {
+            snapshots::edit_restore_points(view, vm, |points| points.live_restore = Some(restore.clone()))
+        });
+        place.write(write.unwrap()).await;
+        place
+            .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
+            .await;
+        let spawned = async {
+            while place.qemus().is_empty() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(SOON, spawned).await.unwrap();
+
+        place.want(vm, |record| record.delete().unwrap()).await;
+        // Less than the start would wait for QEMU.
+        let stopped = place
+            .until_state(vm, |state| *state == ObservedState::Stopped, SOON / 2)
+            .await;
+        assert_eq!(stopped.crashes_at_ms, Vec::<u64>::new());
+        assert!(place.qemus().is_empty());
+        assert!(!place.vms().join(vm.to_string()).exists());
         agent.stop().await;
     });
 }

@@ -12,6 +12,7 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, WriteError, commit, failpoint, task};
 use plasmavmc_types::{AgentPolicy, AttemptId, VmId};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::disks::start_params;
 use super::entry::{NextAttemptId, RunningAction, TrackedMachine, resource_usage};
@@ -82,6 +83,7 @@ impl VmManager {
                 tracing::info!(%vm, %attempt, ?why, "killing the VM");
                 self.spawn_action(vm, attempt, MachineActivity::Kill, work::kill_machine);
             }
+            HostAction::AbortLaunch { vm } => self.entries.entry(vm).or_default().abort_launch.cancel(),
             HostAction::Command(ordered) => self.spawn_power_action(*ordered, snapshot),
             HostAction::StopForShutdown { vm, attempt, until_ms } => {
                 self.stop_for_host_shutdown(vm, attempt, until_ms, snapshot)
@@ -198,9 +200,11 @@ impl VmManager {
         entry.locations = locations;
         entry.size = resource_usage(&start.spec);
         entry.starts_paused = start.spec.start_paused;
+        entry.abort_launch = CancellationToken::new();
+        let abort = entry.abort_launch.clone();
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let keepers = self.deps.keepers.clone();
-        let launched = work::start_qemu(provisioner, keepers, permits, start);
+        let launched = work::start_qemu(provisioner, keepers, permits, start, abort);
         self.spawn_activity(vm, MachineActivity::Launch, launched.map(ActionResult::Launched));
     }
 

@@ -12,6 +12,7 @@ use plasmavmc_disks::replicas::QemuPresence;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{AttemptId, Generation, OperationId, QemuProcess, Usage, VmSpec, Volume};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::guest::ObservedGuest;
@@ -75,6 +76,8 @@ pub struct VmEntry {
     pub claimed: Option<AttemptId>,
     /// The last launched attempt has to stay paused until it is resumed.
     pub starts_paused: bool,
+    /// Aborts the start in progress, if there is one.
+    pub abort_launch: CancellationToken,
     pub launch_failed: Option<LaunchFailure>,
     /// The directories that hold the files of the last launched attempt.
     pub locations: Vec<StorageLocation>,

@@ -3,6 +3,7 @@
 //! Must never: decide anything. The decision was made before, from the stored and the local state.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use plasmavmc_core::reconcile::{
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_disks::replicas::Keepers;
-use plasmavmc_guard::wire::GuardRefusal;
+use plasmavmc_guard::wire::{ChildKey, GuardRefusal};
 use plasmavmc_kvm::adopt::AdoptionReport;
 use plasmavmc_kvm::images::ImageError;
 use plasmavmc_kvm::machine::{Machine, MachineError, launch};
@@ -36,6 +37,7 @@ use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
 /// Timeout for preparing what a VM needs before its QEMU is started; creating its disks takes longest. QEMU itself has
 /// deadlines of its own. The wait for other launches does not count, because they all end.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
+const ABORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Part of QEMU's error message when another process has locked the disk.
 const LOCK_ERROR_TEXT: &str = "Failed to get";
 
@@ -129,6 +131,7 @@ pub async fn start_qemu(
     keepers: Keepers,
     permits: Arc<Semaphore>,
     start: StartAttempt,
+    abort: CancellationToken,
 ) -> Result<Machine, FailedStart> {
     let started = async {
         let is_replicated = keepers.prepare_vm_start(start.id, &start.spec).await?;
@@ -149,9 +152,29 @@ pub async fn start_qemu(
         }
         Ok::<_, StartError>(machine)
     };
-    match started.await {
+    let result = tokio::select! {
+        result = started => result,
+        never = kill_when_aborted(&provisioner, &start, &abort) => match never {},
+    };
+    match result {
         Ok(machine) => Ok(machine),
+        Err(_) if abort.is_cancelled() => {
+            Err(diagnose_start_failure(&provisioner, &start, StartError::Cancelled).await)
+        }
         Err(error) => Err(diagnose_start_failure(&provisioner, &start, error).await),
+    }
+}
+
+/// The start notices that its QEMU is gone, and cleans up. The kill is repeated, because QEMU may not exist yet.
+async fn kill_when_aborted(provisioner: &Provisioner, start: &StartAttempt, abort: &CancellationToken) -> Infallible {
+    let (vm, attempt) = (start.id, start.attempt);
+    abort.cancelled().await;
+    tracing::info!(%vm, %attempt, "aborting the start of the VM");
+    loop {
+        if let Err(error) = provisioner.kvm.guard_client.kill(ChildKey { vm, attempt }).await {
+            tracing::warn!(%vm, %error, "cannot kill the QEMU of an aborted start");
+        }
+        tokio::time::sleep(ABORT_INTERVAL).await;
     }
 }
 
@@ -251,6 +274,8 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
         ),
         StartError::Uplink { source, .. } => matches!(source, NetError::AddressInUse { .. }),
         StartError::StorageUnresponsive(_) | StartError::ImageCopy(_) | StartError::Storage(_) => true,
+        // It is no crash, and the VM may be wanted again by now.
+        StartError::Cancelled => true,
         // Another host may be able to provide a network that this one cannot.
         StartError::Networks(error) => !matches!(error, NetworkError::Refused { .. }),
         // This host has not received the new placement yet.

@@ -60,8 +60,8 @@ impl World {
             HostAction::ResumeOnDestination { .. } | HostAction::ResumeOnSource { .. } => {
                 self.begin_switchover(site, run, &action)
             }
-            // In this model VMs keep their devices.
-            HostAction::ChangeDevice { .. } => {}
+            // In this model VMs keep their devices, and no QEMU hangs while it starts.
+            HostAction::ChangeDevice { .. } | HostAction::AbortLaunch { .. } => {}
             HostAction::Pause { vm, attempt } => self.begin_pause_or_resume(site, run, (vm, attempt), false),
             HostAction::Resume { vm, attempt } => {
                 self.check_resume(vm, attempt);
@@ -508,6 +508,7 @@ fn describe_action(action: &HostAction) -> String {
         HostAction::Kill { why, .. } => format!("kill: {why:?}"),
         HostAction::Command(ordered) => format!("order {:?}", ordered.operation),
         HostAction::StopForShutdown { .. } => "leave".to_owned(),
+        HostAction::AbortLaunch { .. } => "abort launch".to_owned(),
         HostAction::CleanUp { .. } => "clear".to_owned(),
         HostAction::Write(_) | HostAction::Retry { .. } => String::new(),
     }
