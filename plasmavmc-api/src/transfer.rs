@@ -5,7 +5,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::admission::AdmissionControl;
 use plasmavmc_core::backups::restored;
@@ -93,10 +93,18 @@ impl Api {
     {
         let member = self.member()?;
         let name = member.backend.read_view(|view| view.host_name(host));
-        let responses = member.call_host(host, None, HOST_TIMEOUT, call).await?;
-        let responses = responses.map(move |response| response.map_err(|status| with_reason(&name, status)));
-        Ok(Response::new(responses.boxed()))
+        with_reasons(name, member.call_host(host, None, HOST_TIMEOUT, call).await)
     }
+}
+
+/// The connection to a host can fail before its stream begins, or in the middle of it.
+fn with_reasons<T: Send + 'static>(
+    host: String,
+    opened: Result<impl Stream<Item = Result<T, Status>> + Send + 'static, Status>,
+) -> RpcResult<TransferStream<T>> {
+    let responses = opened.map_err(|status| with_reason(&host, status))?;
+    let responses = responses.map(move |response| response.map_err(|status| with_reason(&host, status)));
+    Ok(Response::new(responses.boxed()))
 }
 
 /// Only the errors that a server sends have details. All others come from the connection to it.
@@ -106,7 +114,7 @@ fn with_reason(host: &str, status: Status) -> Status {
     }
     Status::from(ApiError::HostUnreachable {
         host: host.to_owned(),
-        why: "the connection was lost during the transfer. Try again when the host is online".to_owned(),
+        why: "the connection for the transfer failed. Try again when the host is online".to_owned(),
     })
 }
 
@@ -173,5 +181,13 @@ mod tests {
         assert_eq!(lost.reason, "HOST_UNREACHABLE");
         assert!(lost.message.starts_with("host h2 "), "{}", lost.message);
         assert_eq!(forwarded(Status::from(client_disconnected())).reason, "CLIENT_GONE");
+    }
+
+    #[test]
+    fn a_transfer_that_cannot_reach_its_host_names_it() {
+        let opened: Result<TransferStream<()>, Status> = Err(Status::unknown("transport error"));
+        let status = with_reasons("h2".to_owned(), opened).map(drop).unwrap_err();
+        assert_eq!(status.code(), tonic::Code::Unavailable);
+        assert!(status.message().starts_with("host h2 "), "{status}");
     }
 }
