@@ -176,7 +176,9 @@ fn can_reach(path: &Path) -> bool {
 /// Whether tools can run as unprivileged users in a pool. May hang with its storage.
 pub fn supports_unprivileged_tools(pool: &Path) -> io::Result<bool> {
     let directory = crate::pool_fs::pin(pool)?;
-    let probe = tempfile::Builder::new().prefix(".probe-").tempfile_in(&directory)?;
+    let probe = tempfile::Builder::new()
+        .prefix(crate::pool_fs::TEMPORARY_PREFIX)
+        .tempfile_in(&directory)?;
     Ok(Tool::job("qemu-img")
         .own_file(pool.join(probe.path().file_name().unwrap_or_default()), Access::Write)
         .grant_files()?

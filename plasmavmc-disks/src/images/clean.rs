@@ -1,8 +1,9 @@
-//! Removes the files of dropped images, and what interrupted downloads and imports left behind.
+//! Removes the files of dropped images, and what crashes and interrupted downloads and imports left behind.
 //!
 //! Must never: remove an image that a disk is a clone of, also if the disk belongs to a VM that no record knows.
 
 use std::collections::BTreeSet;
+use std::fs::Metadata;
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{ImageManager, PARTIAL_PREFIX};
+use crate::pools::identity::METADATA_DIR;
 use crate::pools::storage::StorageLocation;
 
 /// How often to look for what a crash left behind.
@@ -27,6 +29,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 const CREATION_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// An interrupted download may be continued for this long.
 const PARTIAL_FILE_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// A temporary file is in use for one small write. If it is removed too early, that write fails.
+const TEMPORARY_FILE_RETENTION: Duration = Duration::from_secs(30);
 
 impl ImageManager {
     pub(super) async fn run_cleaner(self) {
@@ -121,6 +125,9 @@ fn clean_pool(
     cancel: &CancellationToken,
 ) -> io::Result<()> {
     remove_leftovers(directory)?;
+    remove_temporary_files(directory)?;
+    // The checks of the pool report a directory of metadata that is missing or unusable.
+    let _ = remove_temporary_files(&directory.join(METADATA_DIR));
     let mut files: Vec<PathBuf> = Vec::new();
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
@@ -172,11 +179,63 @@ fn clean_pool(
     Ok(())
 }
 
+fn remove_temporary_files(directory: &Path) -> io::Result<()> {
+    for entry in pool_fs::read_dir(directory)? {
+        let entry = entry?;
+        let is_temporary = entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(pool_fs::TEMPORARY_PREFIX);
+        let age = || {
+            entry
+                .metadata()
+                .ok()
+                .filter(Metadata::is_file)?
+                .modified()
+                .ok()?
+                .elapsed()
+                .ok()
+        };
+        if is_temporary && age().is_some_and(|age| age > TEMPORARY_FILE_RETENTION) {
+            layers::remove_if_exists(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn temporary_files_that_a_crash_has_left_are_removed() {
+        let pool = tempfile::tempdir().unwrap();
+        std::fs::create_dir(pool.path().join(METADATA_DIR)).unwrap();
+        let prefix = pool_fs::TEMPORARY_PREFIX;
+        let files = [
+            (format!("{prefix}old"), 3600, false),
+            (format!("{METADATA_DIR}/{prefix}old"), 3600, false),
+            (format!("{prefix}new"), 0, true),
+            (format!("{METADATA_DIR}/stamp"), 3600, true),
+        ];
+        for (name, age_s, _) in &files {
+            let file = std::fs::File::create(pool.path().join(name)).unwrap();
+            let written = std::time::SystemTime::now() - Duration::from_secs(*age_s);
+            file.set_modified(written).unwrap();
+        }
+        clean_pool(
+            pool.path(),
+            &BTreeSet::new(),
+            &BTreeSet::new(),
+            &CancellationToken::new(),
+        )
+        .unwrap();
+        for (name, _, stays) in files {
+            assert_eq!(pool.path().join(&name).exists(), stays, "{name}");
+        }
+    }
 
     #[test]
     fn a_dropped_image_goes_when_no_disk_is_a_clone_of_it() {

@@ -176,7 +176,7 @@ fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BT
 
 /// Changes the directory, so that an NFS client reads it again: it caches for up to a minute which files do not exist.
 fn invalidate_nfs_cache(directory: &Path, writer: Uuid) -> io::Result<()> {
-    let path = directory.join(format!(".{writer}"));
+    let path = directory.join(format!("{}{writer}", pool_fs::TEMPORARY_PREFIX));
     pool_fs::open_or_create(&path, 0o666)?;
     pool_fs::remove_file(&path)
 }
