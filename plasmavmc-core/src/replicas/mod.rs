@@ -91,7 +91,7 @@ impl<'a> ReplicaSet<'a> {
             .is_some_and(|vm| vm.live_restore().is_some())
     }
 
-    fn deletes_disks(&self) -> bool {
+    pub fn deletes_disks(&self) -> bool {
         self.record.is_some_and(VmRecord::deletes_disks)
     }
 

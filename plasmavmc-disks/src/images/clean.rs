@@ -15,13 +15,14 @@ use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_storage::import::remove_leftovers;
 use plasmavmc_store::failpoint;
-use plasmavmc_types::{PoolName, ShortName};
+use plasmavmc_types::{PoolName, ShortName, VmId};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{ImageManager, PARTIAL_PREFIX};
 use crate::pools::identity::METADATA_DIR;
 use crate::pools::storage::StorageLocation;
+use crate::pools::{REPLICA_META_PREFIX, replica_meta_name};
 
 /// How often to look for what a crash left behind.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
@@ -64,7 +65,7 @@ impl ImageManager {
                         known.remove(&location.name);
                     }
                     Err(error) if known.insert(location.name.clone()) => {
-                        tracing::warn!(place = %location.name, %error, "failed to remove unused images");
+                        tracing::warn!(place = %location.name, %error, "failed to remove unused files");
                     }
                     Err(_) => {}
                 }
@@ -110,11 +111,45 @@ impl ImageManager {
         let directory = location.directory.clone();
         let raw = self.deps.cache.read(|view| raw_volume_files(view, pool));
         let cleans = tokio::task::spawn_blocking(move || clean_pool(&directory, &unused, &raw, &cancel));
+        let cleans = async {
+            let cleaned = cleans.await?;
+            self.remove_orphaned_replica_meta(pool, &location.directory)
+                .await
+                .and(cleaned)
+        };
         tokio::select! {
             _ = self.deps.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
-            cleaned = cleans => cleaned?,
+            cleaned = cleans => cleaned,
         }
     }
+
+    /// A replica loses its metadata last, so a crash can leave that behind when no record leads to it any more.
+    async fn remove_orphaned_replica_meta(&self, pool: &PoolName, directory: &Path) -> io::Result<()> {
+        if self.deps.pools.is_shared(pool) {
+            return Ok(());
+        }
+        let is_known = |vm: VmId| self.deps.cache.read(|view| view.vms.contains_key(&vm));
+        for vm in pool_fs::run(directory, |directory| vms_with_only_replica_meta(&directory)).await? {
+            // The cache may lack a new VM.
+            if !is_known(vm) && self.store.catch_up().await.is_ok() && !is_known(vm) {
+                pool_fs::run(directory.join(replica_meta_name(vm)), pool_fs::remove_dir_all).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The VMs of which a pool has the metadata of a replica, and no other file.
+fn vms_with_only_replica_meta(directory: &Path) -> io::Result<BTreeSet<VmId>> {
+    let (mut with_meta, mut with_files) = (BTreeSet::new(), BTreeSet::new());
+    for entry in pool_fs::read_dir(directory)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        match name.strip_prefix(REPLICA_META_PREFIX) {
+            Some(id) => with_meta.extend(id.parse::<VmId>().ok().filter(|vm| replica_meta_name(*vm) == name)),
+            None => with_files.extend(name.split('.').filter_map(|part| part.parse::<VmId>().ok())),
+        }
+    }
+    Ok(with_meta.difference(&with_files).copied().collect())
 }
 
 /// `raw` are the names of files that have no header. Accesses a pool, so it may hang with its storage.
@@ -208,6 +243,17 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn the_metadata_of_a_replica_is_a_leftover_only_without_its_disks() {
+        let pool = tempfile::tempdir().unwrap();
+        let [bare, whole] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
+        for vm in [bare, whole] {
+            std::fs::create_dir(pool.path().join(replica_meta_name(vm))).unwrap();
+        }
+        std::fs::write(pool.path().join(format!("root.{whole}")), "").unwrap();
+        assert_eq!(vms_with_only_replica_meta(pool.path()).unwrap(), BTreeSet::from([bare]));
+    }
 
     #[test]
     fn temporary_files_that_a_crash_has_left_are_removed() {

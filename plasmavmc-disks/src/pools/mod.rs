@@ -40,6 +40,7 @@ pub type PoolMap = BTreeMap<PoolName, LocalPool>;
 
 /// The snapshot of an image in Ceph that disks are clones of.
 pub(crate) const BASE_SNAPSHOT: &str = "base";
+pub(crate) const REPLICA_META_PREFIX: &str = ".copy.";
 
 /// The pools of this host. They change when the cluster adds or removes one.
 #[derive(Debug, Clone, Default)]
@@ -299,7 +300,6 @@ fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
 /// Removes every file with the id of a VM in its name, including partial ones, and the state of its TPM.
 pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
     let mark = format!(".{vm}");
-    let mut is_changed = false;
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         if !entry.file_name().to_string_lossy().contains(&mark) {
@@ -314,16 +314,13 @@ pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             removed => removed?,
         }
-        is_changed = true;
     }
-    match is_changed {
-        true => pool_fs::open(directory)?.sync_all(),
-        false => Ok(()),
-    }
+    // Also if nothing was found: a power cut would bring back what an earlier step has removed and not synced.
+    pool_fs::open(directory)?.sync_all()
 }
 
 pub fn replica_meta_name(vm: VmId) -> String {
-    format!(".copy.{vm}")
+    format!("{REPLICA_META_PREFIX}{vm}")
 }
 
 /// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons. It stays in

@@ -33,7 +33,7 @@ use crate::context::StorageError;
 use crate::firmware::FirmwareFiles;
 use crate::layers::DisksError;
 use crate::pools::identity::{PoolError, replace_synced};
-use crate::pools::replica_meta_dir;
+use crate::pools::{remove_vm_files_in, replica_meta_dir};
 
 const ID_FILE: &str = "id";
 /// The ID for files that are not a complete replica of this host. No replica has it.
@@ -313,6 +313,18 @@ impl ReplicaFiles {
         self.run_blocking(|files| Ok(files.firmware.remove()?)).await?;
         self.delete_disks().await?;
         self.remove_id().await
+    }
+
+    /// Durably deletes all files of a deleted VM in its pools, also those that an interrupted deletion has left.
+    pub async fn delete_remains(&self) -> Result<(), KeeperError> {
+        let _lock = self.deps.context.vm_locks.lock(self.vm).await;
+        self.run_blocking(|files| {
+            for pool in files.spec.own_pools() {
+                remove_vm_files_in(&files.deps.context.pools().mounted_dir(&pool)?, files.vm)?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Deletes the volumes and their layers. The caller holds the VM's lock.

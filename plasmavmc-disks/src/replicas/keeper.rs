@@ -423,6 +423,13 @@ impl Keeper {
         use replica::ReplicaAction;
         match (action, files) {
             (ReplicaAction::Commit(write), files) => {
+                // After the commit, nothing would lead this host back to the files.
+                if let Some(files) = files
+                    .as_ref()
+                    .filter(|_| replica_set.is_deleted() && replica_set.deletes_disks())
+                {
+                    files.delete_remains().await?;
+                }
                 self.commit(*write).await?;
                 // Kept disks are plain volumes from now on.
                 if let Some(files) = files.filter(|_| replica_set.is_deleted()) {
