@@ -224,6 +224,7 @@ fn classify_status(status: Status, limit: Duration) -> AttemptError {
         // A member that is cut off from the cluster runs into its deadline, while other members answer at once.
         Code::Unavailable | Code::DeadlineExceeded => unavailable(),
         Code::ResourceExhausted if is_overloaded(&status) => unavailable(),
+        Code::FailedPrecondition if ErrorResponse::from_status(&status).reason == "WITNESS" => unavailable(),
         _ => return AttemptError::Final(status),
     })
 }

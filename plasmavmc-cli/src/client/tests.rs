@@ -184,6 +184,22 @@ async fn a_cluster_that_says_when_to_come_back_is_asked_again() {
 }
 
 #[tokio::test]
+async fn what_a_witness_cannot_answer_is_asked_of_the_next_server() {
+    let witness = FakeServer::with_responses(|_, _| {
+        let details = ErrorDetails::with_error_info("WITNESS", "plasmavmc", []);
+        Err(Status::with_error_details(
+            Code::FailedPrecondition,
+            "it only votes",
+            details,
+        ))
+    })
+    .await;
+    let host = FakeServer::with_responses(|_, _| single_response(&Vm::default())).await;
+    let client = client_of(&[&witness.address, &host.address], TIMEOUT);
+    client.call("look", get()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_store_that_restarts_is_waited_for_but_not_one_that_stays_down() {
     let details = ErrorDetails::with_error_info("STORE_UNAVAILABLE", "plasmavmc", []);
     let status = Status::with_error_details(Code::Unavailable, "restarting with new timings", details);
