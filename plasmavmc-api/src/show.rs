@@ -101,17 +101,20 @@ impl<'a> VmPresenter<'a> {
     }
 
     fn replication(&self, record: &VmRecord) -> Option<api::Replication> {
+        let failure = protection::replica_gap(self.view, record.id()).filter(|gap| gap.cause == Cause::ResyncFailed);
         let Some(replica_set) = ReplicaSet::for_vm(self.view, record.id()) else {
             return record.spec().is_replicated().then(|| api::Replication {
                 damaged: false,
                 in_sync: Vec::new(),
                 hosts: Vec::new(),
-                summary: "not protected: it has no replica yet. If that lasts, start or restart the VM".to_owned(),
+                summary: match failure {
+                    Some(gap) => format!("not protected: it has no replica; {}", gap.text),
+                    None => "not protected: it has no replica yet. If that lasts, start or restart the VM".to_owned(),
+                },
             });
         };
         let hosts = || replica_set.replicas.value.replicas.keys().copied();
         let name = |host| self.view.host_name(host);
-        let failure = protection::replica_gap(self.view, record.id()).filter(|gap| gap.cause == Cause::ResyncFailed);
         let failure = failure.map(|gap| format!("; {}", gap.text)).unwrap_or_default();
         Some(api::Replication {
             hosts: hosts().map(name).collect(),

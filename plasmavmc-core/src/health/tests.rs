@@ -298,6 +298,28 @@ fn a_vm_that_would_not_survive_its_host_is_listed_also_while_it_is_off() {
 }
 
 #[test]
+fn a_vm_that_cannot_get_its_first_replica_is_listed_with_what_its_host_reports() {
+    let without_record = |cluster: Cluster| {
+        let volumes = cluster.view.vm_record(vm_id(1)).unwrap().spec().own_volumes();
+        let mut cluster = cluster.with_vm_status(1, |fields| {
+            (fields.state, fields.process) = (ObservedState::Running, Some(qemu_process()));
+            (fields.leased, fields.volumes) = (false, volumes);
+        });
+        cluster.view.vms.get_mut(&vm_id(1)).unwrap().replicas = None;
+        cluster
+    };
+    let waiting = without_record(protected());
+    check(&waiting, healing(Cause::InProgress), "it has no replica yet");
+    let failing = without_record(failing_resync());
+    check(
+        &failing,
+        person(Cause::ResyncFailed),
+        "h1 reports: connection timed out",
+    );
+    assert_eq!(list(&failing).len(), 1, "the warning is listed twice");
+}
+
+#[test]
 fn planned_work_is_named_and_is_an_alert_only_if_a_vm_suffers_for_long() {
     let departing = |cluster: Cluster, host| cluster.with_departing_host(host, DeparturePolicy::Stay, NOW_MS + 1);
     check(&departing(protected(), 2), PLANNED, "on h2, which is shutting down");

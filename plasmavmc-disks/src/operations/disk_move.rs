@@ -8,6 +8,7 @@ use plasmavmc_core::snapshots::seals::{SMALL_CHANGE_BYTES, SealPurpose};
 use plasmavmc_core::snapshots::{VmDisks, disk_move, is_vm_steady};
 use plasmavmc_core::stored::Key;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::replicas::Replication;
 use plasmavmc_types::{DiskMovePhase, VmId, VmSpec};
 use tokio::time::timeout;
 
@@ -55,6 +56,11 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
         // The move deletes the replica, which may have the only copy.
         disks.check_firmware_state(vm).await?;
     }
+    let gains_replica = !was_replicated && moved.is_replicated();
+    if gains_replica {
+        settle(job, |view| is_vm_steady(view, vm)).await;
+        check_replication_support(job, vm)?;
+    }
     let on_progress = |bytes| job.add_progress(bytes);
     let mover = DiskMover::new(disks, (vm, &moved), &record, &on_progress).await?;
     let is_mirrored = job.with_view(|view| disk_move::is_mirrored(view, &record));
@@ -75,6 +81,10 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
     })
     .await?;
     await_release(job, vm).await?;
+    if gains_replica {
+        // It may have been started during the copy.
+        check_replication_support(job, vm)?;
+    }
     if is_mirrored {
         mover.copy_content().await?;
     } else {
@@ -96,6 +106,19 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
         &format!("moved to pool {}", record.pool),
         notes.map(str::to_owned),
     ))
+}
+
+/// Fails if the VM has a QEMU that no replica can join.
+fn check_replication_support(job: &DiskJob, vm: VmId) -> Result<(), DisksError> {
+    let directory = job.disks.context.kvm.vms.join(vm.to_string());
+    if job.disks.adopted_machine(vm)?.is_none() || Replication::is_enabled(&directory) {
+        return Ok(());
+    }
+    let why = "it would not fail over, because a VM that was started in a shared pool gets a replica only after a \
+               restart. Stop it for the move. Or set its ha to off, and later set ha back, set replicas to 2 and \
+               restart it";
+    let rejection = job.with_view(|view| VmDisks::for_vm(view, vm).map(|disks| disks.cannot_move(why)))?;
+    Err(rejection.into())
 }
 
 /// Waits until no other host can take the VM over.
@@ -149,10 +172,7 @@ fn protection_note(was_replicated: bool, is_replicated: bool) -> Option<&'static
     match (was_replicated, is_replicated) {
         (false, false) => None,
         (true, false) => Some("the pool is shared, so the VM no longer has a replica"),
-        (false, true) => {
-            Some("the VM is not protected until it has a replica: if it was started in the shared pool, restart it")
-        }
-        (true, true) => Some("the VM is not protected until its new replica is in sync"),
+        (_, true) => Some("the VM is not protected until its new replica is in sync"),
     }
 }
 

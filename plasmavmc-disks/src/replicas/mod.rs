@@ -94,7 +94,10 @@ enum KeeperError {
     Restored(PoolName),
     #[error(transparent)]
     Disks(#[from] DisksError),
-    #[error("the VM was started without replication support: restart the VM once")]
+    #[error(
+        "the VM was started without replication support, as in a shared pool or without a disk: restart the VM. A \
+         reboot of its guest is not enough"
+    )]
     NeedsRestart,
     #[error("{0}")]
     Peer(String),

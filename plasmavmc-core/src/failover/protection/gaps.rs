@@ -89,10 +89,12 @@ pub fn replica_gap(view: &ClusterView, vm: VmId) -> Option<Problem> {
     let known = view.vms.get(&vm)?;
     view.vm_record(vm).filter(|record| record.spec().is_replicated())?;
     let Some(set) = ReplicaSet::for_vm(view, vm) else {
-        let problem = Problem::new(Kind::Healing, Cause::InProgress, "it has no replica yet");
-        return known
-            .has_volumes()
-            .then(|| problem.with_remedy("If that lasts, start or restart the VM"));
+        let problem = match known.host().and_then(|host| reported_error(view, vm, host)) {
+            Some(error) => failed_sync(error),
+            None => Problem::new(Kind::Healing, Cause::InProgress, "it has no replica yet")
+                .with_remedy("If that lasts, start or restart the VM"),
+        };
+        return known.has_volumes().then_some(problem);
     };
     let primary = set.primary();
     let is_primary_away = is_off(known) && !set.has_open_session(primary);
@@ -176,8 +178,7 @@ pub(crate) fn sync_problem(set: &ReplicaSet<'_>, host: HostId) -> Problem {
     let problem = if let Some(problem) = lost_data(set) {
         problem
     } else if let Some(error) = last_error(set) {
-        let remedy = "Fix the reported error. The replica then syncs by itself";
-        Problem::needs_person(Cause::ResyncFailed, error, remedy).after(RETRY_DELAY_MS)
+        failed_sync(error)
     } else if set.would_spread_damage(host) {
         let text = format!("its own disks are damaged, so they are not copied to {name}");
         Problem::needs_person(Cause::ReplicaDamaged, text, "Scrub the VM, or restore a backup")
@@ -197,17 +198,26 @@ pub(crate) fn sync_problem(set: &ReplicaSet<'_>, host: HostId) -> Problem {
     problem.with_progress(sent_bytes(set))
 }
 
+fn failed_sync(error: String) -> Problem {
+    let remedy = "Fix the reported error. The replica then syncs by itself";
+    Problem::needs_person(Cause::ResyncFailed, error, remedy).after(RETRY_DELAY_MS)
+}
+
 /// What the online hosts of the replicas report, the primary first.
 fn last_error(set: &ReplicaSet<'_>) -> Option<String> {
-    let hosts = [set.primary()]
+    let mut hosts = [set.primary()]
         .into_iter()
         .chain(set.replicas.value.replicas.keys().copied());
-    hosts.filter(|host| set.has_open_session(*host)).find_map(|host| {
-        let warnings = &set.view.hosts.get(&host)?.heartbeat.as_ref()?.value.facts.warnings;
-        let mut errors = warnings.iter().filter_map(|it| parse_replication_warning(set.view, it));
-        let (_, error) = errors.find(|(vm, _)| *vm == set.vm)?;
-        Some(format!("{} reports: {error}", set.view.host_name(host)))
-    })
+    hosts.find_map(|host| reported_error(set.view, set.vm, host))
+}
+
+/// What a host reports about the replication of a VM, if it is online.
+fn reported_error(view: &ClusterView, vm: VmId, host: HostId) -> Option<String> {
+    view.open_session_epoch(host)?;
+    let warnings = &view.hosts.get(&host)?.heartbeat.as_ref()?.value.facts.warnings;
+    let mut errors = warnings.iter().filter_map(|it| parse_replication_warning(view, it));
+    let (_, error) = errors.find(|(about, _)| *about == vm)?;
+    Some(format!("{} reports: {error}", view.host_name(host)))
 }
 
 fn sent_bytes(set: &ReplicaSet<'_>) -> u64 {
