@@ -101,6 +101,16 @@ pub struct MachineState {
     pub default_aio: DiskAio,
 }
 
+impl MachineState {
+    /// Why the monitor cannot be used. QEMU is not to blame while the guard keeps it stopped.
+    fn monitor_error(&self) -> PhaseError {
+        match self.frozen && !(self.thawing && self.phase == QemuPhase::Unreachable) {
+            true => PhaseError::Frozen,
+            false => PhaseError::Unreachable,
+        }
+    }
+}
+
 /// A disk that reported an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskIoError {
@@ -146,6 +156,8 @@ mod timeouts {
     pub const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(10);
     /// Between two attempts to reconnect to a lost monitor.
     pub const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+    /// For the thaw of a frozen guest. After an election or a few late heartbeats, it comes within seconds.
+    pub const SHORT_FREEZE: Duration = Duration::from_secs(10);
     /// For the guard to report how a process ended.
     pub const REAP_PROCESS: Duration = Duration::from_secs(5);
 }

@@ -130,6 +130,8 @@ pub enum PhaseError {
     NotPoweredOff,
     #[error("QEMU is not responding: wait, or force-stop the VM")]
     Unreachable,
+    #[error("the VM is frozen because its host could not renew its lease in time: check the cluster status")]
+    Frozen,
 }
 
 /// Whether an action may begin.

@@ -16,7 +16,7 @@ use super::dispatch::{ReplySender, send_reply};
 use super::error::MachineError;
 use super::handle::{ActionOutput, Machine, MachineCommand};
 use super::task::{MachineTask, MonitorState};
-use super::{MachineAction, PhaseError, QemuPhase, timeouts};
+use super::{MachineAction, QemuPhase, timeouts};
 use crate::file;
 use crate::file::replace_file;
 use crate::qmp::{Qmp, QmpEvents};
@@ -43,7 +43,7 @@ impl MachineTask {
             }),
             _ => Err(MachineError::InvalidState {
                 action: MachineAction::Devices,
-                reason: PhaseError::Unreachable,
+                reason: self.state.borrow().monitor_error(),
             }),
         };
         send_reply(Some(reply_to), lent);
@@ -52,8 +52,14 @@ impl MachineTask {
 
 impl Machine {
     /// The monitor, to change the layers of disks. Devices stay as they are until the guard is dropped.
+    ///
+    /// Waits for the end of a short freeze, so that a late heartbeat does not fail a resync or a move.
     pub async fn borrow_monitor(&self) -> Result<(Qmp, OwnedMutexGuard<()>), MachineError> {
         let changing = Arc::clone(&self.channels.change_lock).lock_owned().await;
+        let mut state = self.state();
+        let thawed = state.wait_for(|state| !state.frozen || state.phase.is_gone());
+        // If it stays frozen, the request below says so.
+        let _ = tokio::time::timeout(timeouts::SHORT_FREEZE, thawed).await;
         let qmp = self.send_command(MachineCommand::GetMonitor).await?.monitor;
         Ok((qmp.ok_or(MachineError::Closed)?, changing))
     }

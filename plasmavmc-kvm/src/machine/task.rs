@@ -15,7 +15,7 @@ use super::dispatch::{
 use super::error::MachineError;
 use super::handle::{ActionOutput, Machine, MachineCommand, MachineRequest};
 use super::lease::{PendingThaw, poll_thaw};
-use super::phase::{PhaseEvent, check_action_allowed, next_phase};
+use super::phase::{PhaseError, PhaseEvent, check_action_allowed, next_phase};
 use super::start::{ConnectedMonitor, connect_monitor, remove_runtime_dir};
 use super::{Hypervisor, MachineAction, MachineState, QemuPhase, timeouts};
 use crate::guard_client::ProcessHandle;
@@ -284,6 +284,10 @@ impl MachineTask {
         let Some(action) = command.action() else { return };
         let phase = self.state.borrow().phase;
         if let Err(reason) = check_action_allowed(phase, action) {
+            let reason = match reason {
+                PhaseError::Unreachable => self.state.borrow().monitor_error(),
+                other => other,
+            };
             return send_reply(Some(reply_to), Err(MachineError::InvalidState { action, reason }));
         }
         if let Some(ActionInProgress { action: other, .. }) = self.in_progress
@@ -392,7 +396,7 @@ impl MachineTask {
             future,
         }) = self.in_progress.take()
         {
-            let reason = super::PhaseError::Gone;
+            let reason = PhaseError::Gone;
             let outcome = tokio::time::timeout(timeouts::COMMAND, future).await;
             let done = outcome.map_or(Err(MachineError::InvalidState { action, reason }), |outcome| {
                 outcome.result

@@ -42,6 +42,23 @@ fn neither_a_resume_nor_a_thaw_lets_a_guest_execute_while_its_disk_is_switched()
 }
 
 #[test]
+fn a_short_freeze_delays_a_change_of_layers_and_is_not_blamed_on_qemu() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("frozen", "", |_| {})?).await?;
+        machine.cont().await?;
+        machine.freeze().await?;
+        let refused = machine.disk_counters(["wr_bytes"]).await.unwrap_err().to_string();
+        assert!(refused.contains("the VM is frozen"), "{refused}");
+
+        let mut borrowed = std::pin::pin!(machine.borrow_monitor());
+        assert!(timeout(Duration::from_millis(500), &mut borrowed).await.is_err());
+        machine.thaw().await?;
+        drop(borrowed.await?);
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_guest_boots_works_reboots_and_stops() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("life", "", |_| {})?).await?;
