@@ -348,10 +348,20 @@ fn finish_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &s
     if matches!(operation.value.lifecycle_kind(), Some(OperationKind::Stop { .. })) {
         change = placed.with_desired_power(change, DesiredPower::Off);
     }
-    // A VM that a client has paused must not resume by itself.
-    let is_pause = operation.value.lifecycle_kind() == Some(OperationKind::Pause);
-    let change = remove_conditions(placed, change, |condition| {
-        conditions::is_operation_marker(condition) || (is_pause && condition.name.as_str() == conditions::NO_SPACE)
+    let is_halted = placed.status().is_some_and(|status| has_io_error(&status.value));
+    let change = edit_conditions(placed, change, |list| {
+        list.retain(|condition| !conditions::is_operation_marker(condition));
+        match operation.value.lifecycle_kind() {
+            // A VM that a client has paused must not resume by itself.
+            Some(OperationKind::Pause) => {
+                conditions::unset(list, conditions::NO_SPACE);
+                if is_halted {
+                    conditions::set(list, conditions::KEPT_PAUSED, "it stays paused until it is resumed");
+                }
+            }
+            Some(OperationKind::Resume | OperationKind::Reset) => conditions::unset(list, conditions::KEPT_PAUSED),
+            _ => {}
+        }
     });
     placed.write_action(WriteKind::FinishCommand(operation.value.id), change)
 }
@@ -366,25 +376,16 @@ fn fail_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: Ope
     }
     // A guest that was asked to power off may still do so, and must then be started again. The other conditions stay,
     // to record that.
-    let change = remove_conditions(placed, change, |condition| {
-        condition.name.as_str() == conditions::RESTARTING
-    });
+    let change = edit_conditions(placed, change, |list| conditions::unset(list, conditions::RESTARTING));
     placed.write_action(WriteKind::FailCommand(operation.value.id), change)
 }
 
-/// Removes the conditions that end with the command.
-fn remove_conditions(
-    placed: &PlacedVm<'_>,
-    change: Transaction,
-    should_remove: impl Fn(&Condition) -> bool,
-) -> Transaction {
+/// Writes the status too, if the end of the command changes its conditions.
+fn edit_conditions(placed: &PlacedVm<'_>, change: Transaction, edit: impl FnOnce(&mut Vec<Condition>)) -> Transaction {
     let Some(status) = placed.status() else { return change };
-    if !status.value.conditions.iter().any(&should_remove) {
-        return change;
-    }
-    match placed.edit_status(|fields| fields.conditions.retain(|condition| !should_remove(condition))) {
-        Some(next) => placed.put_status(change, next),
-        None => change,
+    match placed.edit_status(|fields| edit(&mut fields.conditions)) {
+        Some(next) if next != status.value => placed.put_status(change, next),
+        _ => change,
     }
 }
 

@@ -10,7 +10,7 @@
 //!
 //! Must never: resume a guest that a client has paused, or whose disk failed for another reason.
 
-use plasmavmc_types::{DiskLocation, ObservedState, PauseCause, VmStatus};
+use plasmavmc_types::{DiskLocation, PauseCause, VmStatus};
 
 use super::HostAction;
 use super::context::PlacedVm;
@@ -22,9 +22,9 @@ use crate::vms::conditions;
 pub(super) fn low_space_message(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<String> {
     let existing = conditions::no_space_reason(status).map(str::to_owned);
     match machine.observed {
-        // QEMU has just paused it. If a client requests a pause later, the mark is removed permanently.
-        MachinePhase::Paused(PauseCause::IoError) if !was_paused(status) => {
-            disk_full_message(placed, machine).or(existing)
+        // Whatever was reported before: a write can fail just before a freeze, or just after a resume.
+        MachinePhase::Paused(PauseCause::IoError) if !conditions::has(status, conditions::KEPT_PAUSED) => {
+            existing.or_else(|| disk_full_message(placed, machine))
         }
         MachinePhase::Paused(_) | MachinePhase::Frozen | MachinePhase::Unreachable => existing,
         MachinePhase::Running if placed.should_run_here() => {
@@ -74,11 +74,6 @@ pub(super) fn pool_shortage<'a>(placed: &PlacedVm<'a>) -> Option<&'a str> {
 /// The message about a VM that waits for space.
 pub(super) fn waiting_message(shortage: &str) -> String {
     format!("waiting for disk space: {shortage}. The VM continues automatically once space is freed")
-}
-
-/// Whether the guest was already paused or frozen. A client may have paused it, and a new condition must not undo that.
-fn was_paused(status: &VmStatus) -> bool {
-    matches!(status.state, ObservedState::Paused { .. } | ObservedState::Frozen)
 }
 
 /// The condition text if a write failed for lack of space. Only for disks in pools: for other files, this host cannot

@@ -105,8 +105,10 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
         || placed.context.vm.cold_migration_stop.is_some()
         || may_still_power_off(placed, machine);
     let waits = disk_space::low_space_message(placed, status, machine);
+    let kept_paused = conditions::text_of(status, conditions::KEPT_PAUSED).filter(|_| state != ObservedState::Running);
     let pending_restart = devices::pending_changes_message(placed, machine);
     let not_removed = devices::unplug_failure_message(placed, machine);
+    let silence = hang::silence_message(placed, status, machine);
     let is_settled = devices::is_hotplug_done(placed, machine);
     // The specification may ask for something else by now.
     let desired = placed.record.value.spec().ready_when.as_ref();
@@ -137,17 +139,17 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
             .conditions
             .retain(|condition| keeps_marks && conditions::is_operation_marker(condition));
         fields.conditions.extend(machine.conditions.iter().cloned());
-        if let Some(text) = waits {
-            conditions::set(&mut fields.conditions, conditions::NO_SPACE, text);
-        }
-        if let Some(text) = pending_restart {
-            conditions::set(&mut fields.conditions, conditions::RESTART_REQUIRED, text);
-        }
-        if let Some(text) = not_removed {
-            conditions::set(&mut fields.conditions, conditions::DEVICE_NOT_REMOVED, text);
-        }
-        if let Some(text) = hang::silence_message(placed, status, machine) {
-            conditions::set(&mut fields.conditions, conditions::MONITOR_UNRESPONSIVE, text);
+        let texts = [
+            (conditions::NO_SPACE, waits),
+            (conditions::RESTART_REQUIRED, pending_restart),
+            (conditions::DEVICE_NOT_REMOVED, not_removed),
+            (conditions::MONITOR_UNRESPONSIVE, silence),
+            (conditions::KEPT_PAUSED, kept_paused.map(str::to_owned)),
+        ];
+        for (name, text) in texts {
+            if let Some(text) = text {
+                conditions::set(&mut fields.conditions, name, text);
+            }
         }
     })?;
     if next == *status {

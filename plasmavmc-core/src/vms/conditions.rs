@@ -15,6 +15,8 @@ pub(crate) const CREATING_DISKS: &str = "creating-disks";
 pub(crate) const CREATION_FAILED_PREFIX: &str = "its disks could not be created: ";
 /// The VM is paused, or about to be, until there is space for its disks. It then resumes by itself.
 pub const NO_SPACE: &str = "no-room";
+/// A client has paused a guest that QEMU had halted after a failed write. It does not resume by itself.
+pub(crate) const KEPT_PAUSED: &str = "kept-paused";
 /// Some changes to the specification take effect at the next start.
 pub const RESTART_REQUIRED: &str = "next-start";
 /// The start of the condition's text, before the field names.

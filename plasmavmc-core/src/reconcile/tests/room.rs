@@ -119,6 +119,39 @@ fn a_freeze_does_not_undo_the_pause_of_a_client() {
 }
 
 #[test]
+fn a_halted_guest_goes_on_whatever_was_reported_before() {
+    let frozen = ReconcileFixture::running().seen(MachinePhase::Frozen);
+    let frozen_while_halted = halted(ReconcileFixture::running())
+        .local(|local| local.machine.as_mut().unwrap().observed = MachinePhase::Frozen);
+    for (before, report) in [
+        (frozen, "report frozen"),
+        (frozen_while_halted, "report frozen"),
+        (ReconcileFixture::running().seen(ASKED), "report paused"),
+        (ReconcileFixture::running().seen(HALTED), "report paused"),
+    ] {
+        let waits = halted(before.written(report)).written("report paused");
+        waits.local(enough).check("resume");
+    }
+}
+
+#[test]
+fn the_pause_of_a_client_ends_with_its_resume_even_if_the_next_write_fails_at_once() {
+    let waits = halted(ReconcileFixture::running()).written("report paused");
+    let asked = waits.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
+    let asked = asked.written("finish paused").local(enough);
+    asked.check("nothing");
+    let resuming = asked.cluster(|cluster| cluster.with_operation(2, 1, OperationKind::Resume));
+    let resumed = resuming.written("take").local(|local| {
+        local.outcome = Some(CommandOutcome {
+            operation: crate::samples::operation_id(2),
+            result: Ok(()),
+        });
+    });
+    let resumed = resumed.written("finish paused");
+    resumed.written("report paused").check("resume");
+}
+
+#[test]
 fn it_goes_on_while_a_restart_waits_for_its_agent() {
     let restarted = ReconcileFixture::running().cluster(|cluster| {
         cluster.with_custom_operation(1, 1, OperationKind::Restart { force: true }, |operation| {
