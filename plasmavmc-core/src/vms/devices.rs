@@ -198,6 +198,8 @@ impl SpecDiff {
             ready_when: _,
         } = &**desired;
         let names = |devices: &[VmDevice]| devices.iter().map(|it| it.name.clone()).collect::<Vec<_>>();
+        // Only a QEMU that was started with replication support can get a replica.
+        let is_replicable = running.disks.is_empty() || running.can_be_replicated();
         let is_new = [
             ("vcpus", *vcpus != running.vcpus),
             ("memory_mb", *memory_mb != running.memory_mb),
@@ -216,8 +218,7 @@ impl SpecDiff {
             ("os", *os != running.os),
             ("usb_devices", !usb_devices.is_empty() && !running.has_usb_ports()),
             ("pci_devices", names(pci_devices) != names(&running.pci_devices)),
-            // Only a QEMU that was started with replication support can get a replica.
-            ("replicas", *replicas > running.replicas && !running.can_be_replicated()),
+            ("replicas", *replicas > running.replicas && !is_replicable),
         ];
         let names = is_new.into_iter().filter(|(_, is_new)| *is_new);
         self.needs_restart.extend(names.map(|(name, _)| name.to_owned()));

@@ -95,8 +95,8 @@ enum KeeperError {
     #[error(transparent)]
     Disks(#[from] DisksError),
     #[error(
-        "the VM was started without replication support, as in a shared pool or without a disk: restart the VM. A \
-         reboot of its guest is not enough"
+        "the VM was started without replication support, as in a shared pool: restart the VM. A reboot of its guest \
+         is not enough"
     )]
     NeedsRestart,
     #[error("{0}")]

@@ -427,8 +427,9 @@ impl Provisioner {
         // QEMU's own implementation has all features of the kernel's, so a guest can migrate to it.
         resources.features.vhost_net &=
             capabilities.accelerator == accel::Accelerator::Kvm && check_vhost_net().is_ok();
-        // So that it can get a replica later, without a restart.
-        resources.copies = spec.can_be_replicated() && !spec.own_pools().iter().any(|pool| self.pools.is_shared(pool));
+        // So that it can get a replica later, without a restart, also of a first disk that is plugged in.
+        let is_replicable = spec.disks.is_empty() || spec.can_be_replicated();
+        resources.copies = is_replicable && !spec.own_pools().iter().any(|pool| self.pools.is_shared(pool));
         // Replicas join and leave by changes of the block graph that are proven only in the main loop.
         resources.iothread = !resources.copies && !spec.disks.is_empty();
         let features = self.detect_features(capabilities.accelerator).await;

@@ -378,6 +378,18 @@ mod slow {
         });
     }
 
+    #[test]
+    fn a_vm_that_was_started_without_disks_gets_a_replica_of_one_that_is_plugged_in() {
+        with_a_witness(async |cluster, client| {
+            let mut request = with_disk("db", "default")?;
+            request.disks.clear();
+            let vm = client.create_running(request).await?;
+            let steps = "plasmavmc vm update db --disk name=data,size=16M,pool=default
+                plasmavmc vm update db --replicas 2; protected; soon identical";
+            script(cluster, cluster.host_index(&vm.host)?, steps).await
+        });
+    }
+
     /// Backups stay incremental throughout.
     fn migrate_grow_revert_and_fail_over(bus: DiskBus) {
         // Without the sampler of `with_a_witness`, which would count the two QEMUs of a migration.
