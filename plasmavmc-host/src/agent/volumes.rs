@@ -15,7 +15,8 @@ use plasmavmc_types::{Disk, FirmwarePart, PoolName, VmId, VmSpec, Volume};
 use super::prepare::{Provisioner, StartAttempt, StartError};
 
 impl Provisioner {
-    /// Creates the volumes that were never created, after everything else about the VM has been checked.
+    /// Creates the volumes that were never created, after everything else about the VM has been checked. The volumes
+    /// that it has already are left to [`Self::plan_start`], which grows them before it checks them.
     pub async fn create_disks(&self, start: &StartAttempt) -> Result<(), StartError> {
         let spec = &start.spec;
         let facts = self.host_capabilities(spec).await?;
@@ -35,11 +36,12 @@ impl Provisioner {
         }
         self.fence_old_writers(start.id, spec.own_pools()).await?;
         let is_missing = |disk: &Disk| start.is_new_volume(disk) && !is_kept(disk);
+        let is_skipped = |disk: &Disk| disk.own_volume().is_some() && !is_kept(disk);
         let rest = spec.edit(|fields| {
-            let missing = fields.disks.iter().filter(|disk| is_missing(disk));
-            let missing: Vec<_> = missing.map(|disk| disk.name.clone()).collect();
-            fields.boot_order.retain(|name| !missing.contains(name));
-            fields.disks.retain(|disk| !is_missing(disk));
+            let skipped = fields.disks.iter().filter(|disk| is_skipped(disk));
+            let skipped: Vec<_> = skipped.map(|disk| disk.name.clone()).collect();
+            fields.boot_order.retain(|name| !skipped.contains(name));
+            fields.disks.retain(|disk| !is_skipped(disk));
         });
         let rest = rest.map_err(|invalid| StartError::Machine(MachineError::Invalid(invalid)))?;
         self.preflight(&rest, &facts, &placed).await?;

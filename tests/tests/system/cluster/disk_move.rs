@@ -34,6 +34,17 @@ fn an_image_outlives_the_pool_that_had_its_only_file() {
 }
 
 #[test]
+fn a_start_grows_one_disk_and_creates_another() {
+    super::snapshots::with(NamespaceCluster::build(1), async |cluster| {
+        let steps = "plasmavmc vm create db --vcpus 1 --memory 64M --agent none --disk name=root,pool=default,size=8M,format=raw
+            plasmavmc vm stop db --force; plasmavmc vm update db --size 16M
+            plasmavmc vm update db --disk name=extra,pool=default,size=8M; plasmavmc vm start db
+            [[ $(stat -c %s $POOL/db-root.*) == $((16 << 20)) ]]; ls $POOL/db-extra*";
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
 fn a_move_is_refused_if_the_second_copy_exceeds_a_quota() {
     let cluster =
         NamespaceCluster::build_with_pool(1, HostDiskKind::Directory).and_then(NamespaceCluster::with_spare_pool);
