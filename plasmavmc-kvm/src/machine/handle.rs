@@ -185,8 +185,8 @@ impl Machine {
         Arc::clone(&self.channels.exit_lock).try_lock_owned().ok()
     }
 
-    /// Keeps a user's pause from beginning until the result is dropped. For those who stop and resume the guest over
-    /// another monitor.
+    /// Keeps a user's pause, a resume and a thaw from beginning until the result is dropped. For those who stop and
+    /// resume the guest over another monitor.
     pub async fn inhibit_user_pause(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.channels.pause_lock).lock_owned().await
     }

@@ -16,13 +16,13 @@ use crate::qmp::{Qmp, QmpError};
 
 impl GuestChannels {
     /// Whether the guest is paused for a switch, and must stay so. That does not change until the guard is dropped.
-    pub(super) async fn is_switching(&self) -> (bool, Option<MutexGuard<'_, ()>>) {
+    ///
+    /// Waits for a change of replicas to end: in the middle of one, the guest's reads would fail.
+    pub(super) async fn is_switching(&self) -> (bool, MutexGuard<'_, ()>) {
         let has_marker = |name| file::is_marker(&self.directory.join(name));
-        if !has_marker(file::MIRROR_MARKER) {
-            return (false, None);
-        }
         let pausing = self.pause_lock.lock().await;
-        (has_marker(file::SWITCH_MARKER), Some(pausing))
+        let is_switching = has_marker(file::MIRROR_MARKER) && has_marker(file::SWITCH_MARKER);
+        (is_switching, pausing)
     }
 }
 

@@ -42,6 +42,23 @@ fn neither_a_resume_nor_a_thaw_lets_a_guest_execute_while_its_disk_is_switched()
 }
 
 #[test]
+fn a_thaw_waits_for_a_change_of_replicas() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("change", "", |_| {})?).await?;
+        machine.cont().await?;
+        machine.freeze().await?;
+
+        let changing = machine.inhibit_user_pause().await;
+        let mut thawed = std::pin::pin!(machine.thaw());
+        assert!(timeout(Duration::from_millis(500), &mut thawed).await.is_err());
+        drop(changing);
+        thawed.await?;
+        until(&machine, "running", SOON, |state| state.phase == QemuPhase::Running).await;
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_short_freeze_delays_a_change_of_layers_and_is_not_blamed_on_qemu() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("frozen", "", |_| {})?).await?;
