@@ -300,6 +300,7 @@ impl Lane<'_> {
     }
 
     fn replace_disks(&mut self, command: &str, contents: Contents) -> Step {
+        let contents = contents.without_unseen_disks();
         self.subject.ledger.begin_replacement(contents.clone());
         let outcome = self.act(command)?;
         let replaced = self.subject.ledger.point().limited_to(&contents);

@@ -92,9 +92,16 @@ impl Contents {
         self
     }
 
-    /// A disk that is newer than the point is left alone.
+    /// Without the disks that no guest had seen yet. They may not have existed, and are then no part of a point.
+    pub fn without_unseen_disks(mut self) -> Self {
+        self.0.retain(|_, stamps| stamps.len() > 1);
+        self
+    }
+
+    /// Any other disk is left alone, or is empty again.
     fn replaced_by(&self, point: &Self) -> Self {
         let mut replaced = self.clone();
+        replaced.0.values_mut().for_each(|it| it.extend([Stamp::default()]));
 
         replaced.0.extend(point.0.clone());
         replaced
