@@ -472,7 +472,7 @@ impl Provisioner {
     ) -> Result<Vec<ResolvedImage>, StartError> {
         self.check_volumes_exist(start, placed).await?;
         self.ensure_isos(&start.spec).await?;
-        self.grow_volumes(&start.spec, placed).await?;
+        self.grow_volumes(&start.spec, placed, |_| true).await?;
         self.check_backing_files(&start.spec).await?;
         let images = self.preflight(&start.spec, facts, placed).await?;
         protect_base_images(&start.spec, placed).await;

@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_core::firmware::predecessor;
-use plasmavmc_kvm::argv::{ImageMedium, VmResources};
+use plasmavmc_kvm::argv::{ImageMedium, QemuCapabilities, VmResources};
 use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{Disk, FirmwarePart, PoolName, VmId, VmSpec, Volume};
 
@@ -44,7 +45,7 @@ impl Provisioner {
             fields.disks.retain(|disk| !is_skipped(disk));
         });
         let rest = rest.map_err(|invalid| StartError::Machine(MachineError::Invalid(invalid)))?;
-        self.preflight(&rest, &facts, &placed).await?;
+        self.preflight_before_growing(&rest, &facts, &placed).await?;
         self.check_backing_files(spec).await?;
         for (index, disk) in spec.disks.iter().enumerate().filter(|(_, disk)| is_missing(disk)) {
             let (driver, field) = (self.drivers().for_disk(disk)?, format!("disks[{index}]"));
@@ -76,7 +77,34 @@ impl Provisioner {
             own.save().await?;
             kept.remove().await?;
         }
-        Ok(())
+        // Not left to the start: the replica and the backups of a VM that stays off need the final size.
+        self.grow_volumes(spec, &self.resolve_paths(start).await?, is_kept)
+            .await
+    }
+
+    /// Checks volumes that are yet to grow at the size that they have. Growing cannot be undone, so it has to wait until
+    /// nothing is refused.
+    async fn preflight_before_growing(
+        &self,
+        spec: &VmSpec,
+        facts: &QemuCapabilities,
+        placed: &VmResources,
+    ) -> Result<(), StartError> {
+        let refusals = match self.preflight(spec, facts, placed).await {
+            Err(StartError::Refused(refusals)) => refusals,
+            checked => return checked.map(drop),
+        };
+        let as_found = spec.edit(|fields| {
+            for (index, disk) in fields.disks.iter_mut().enumerate() {
+                if let Some(found_mb) = found_size_mb(&refusals, index).filter(|_| disk.own_volume().is_some()) {
+                    disk.size_mb = disk.size_mb.min(found_mb);
+                }
+            }
+        });
+        match as_found {
+            Ok(as_found) if as_found != *spec => self.preflight(&as_found, facts, placed).await.map(drop),
+            _ => Err(StartError::Refused(refusals)),
+        }
     }
 
     /// The deleted VM whose firmware state this start takes over. Only the first volumes of a VM bring one along.
@@ -85,10 +113,17 @@ impl Provisioner {
         deleted.filter(|_| start.created_volumes.is_empty())
     }
 
-    /// Grows the volumes of a stopped VM to their desired sizes.
-    pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &VmResources) -> Result<(), StartError> {
-        let disks = spec.disks.iter().enumerate();
-        for (index, disk) in disks.filter(|(_, disk)| disk.own_volume().is_some()) {
+    /// Grows the selected volumes, which no QEMU has open, to their desired sizes.
+    pub(super) async fn grow_volumes(
+        &self,
+        spec: &VmSpec,
+        placed: &VmResources,
+        is_selected: impl Fn(&Disk) -> bool,
+    ) -> Result<(), StartError> {
+        for (index, disk) in spec.disks.iter().enumerate() {
+            if disk.own_volume().is_none() || !is_selected(disk) {
+                continue;
+            }
             let field = format!("disks[{index}].size_mb");
             placed.resolve_image(&field, &disk.location)?;
             self.drivers().for_disk(disk)?.grow(&field, disk, placed).await?;
@@ -134,6 +169,17 @@ impl Provisioner {
         }
         Ok(())
     }
+}
+
+/// The actual size of a disk that was refused for its size.
+fn found_size_mb(refusals: &[PreflightError], index: usize) -> Option<u64> {
+    let field = format!("disks[{index}].size_mb");
+    refusals.iter().find_map(|refused| match refused.reason {
+        PreflightReason::SizeMismatch { found_bytes, .. } if refused.field == field => {
+            Some(found_bytes.div_ceil(1 << 20))
+        }
+        _ => None,
+    })
 }
 
 /// Adds the layers of a disk that is in use on another host. Only its headers can be checked.

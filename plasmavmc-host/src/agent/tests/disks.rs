@@ -224,6 +224,32 @@ fn a_disk_that_was_kept_goes_to_the_first_vm_that_asks_for_it() {
 }
 
 #[test]
+fn a_kept_volume_grows_when_it_is_taken_over_and_stays_as_it_is_if_it_is_refused() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (old, kept) = with_data(&place, "old").await;
+        place
+            .want(old, |record| record.delete().unwrap().with_disks_kept())
+            .await;
+        place.write(Transaction::new().purge_vm(old, &place.vm(old))).await;
+        let heir = async |name: &str, size_mb: u64| {
+            let mut disk = disk("root");
+            (disk.kept_from, disk.size_mb) = (Some(old), size_mb);
+            let (vm, _) = place.create(small_with(name, |fields| fields.disks = vec![disk])).await;
+            vm
+        };
+        until_failed(&place, heir("smaller", 4).await, "has 8 MiB").await;
+        assert_eq!(kept.metadata().unwrap().len(), 8 << 20);
+
+        let larger = heir("larger", 16).await;
+        place.until_running(larger).await;
+        let data = fs::read(place.pool().join(format!("root.{larger}"))).unwrap();
+        assert_eq!((data[0], data.len()), (DATA, 16 << 20));
+        agent.stop().await;
+    });
+}
+
+#[test]
 fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
     at_a_place(async |place| {
         let agent = place.agent().await;
