@@ -127,7 +127,8 @@ fn find_seal(view: &ClusterView, vm: VmId, name: &ShortName, volume: &Volume) ->
 }
 
 /// Whether a VM gets its disks although it is off, because no image of the cluster stands for their data: it is a clone,
-/// or its image was deleted or replaced. Other new VMs have nothing to lose before their first start.
+/// or its image was deleted or replaced, or it has yet to take over a kept disk. Other new VMs have nothing to lose
+/// before their first start.
 pub fn needs_disks_while_off(view: &ClusterView, vm: &VmView) -> bool {
     let Some(record) = &vm.record else { return false };
     let has_own_data = |disk: &Disk| {
@@ -140,7 +141,18 @@ pub fn needs_disks_while_off(view: &ClusterView, vm: &VmView) -> bool {
             && volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX)
             && image.is_none_or(|image| image.value.digest.volume_name() != *volume)
     };
-    !vm.is_desired_on() && !vm.is_deleted() && !vm.has_volumes() && record.value.spec().disks.iter().any(has_own_data)
+    // The record of kept disks says where they are. Without it, the VM could be tied to the wrong host.
+    let can_take_over = || {
+        let is_replacing = vm
+            .restore_points
+            .as_ref()
+            .is_some_and(|it| it.value.replacing.is_some());
+        vm.awaited_kept_disks().any(|from| view.kept_disks.contains_key(&from))
+            && vm.disk_move().is_none()
+            && !is_replacing
+    };
+    let is_clone = || !vm.has_volumes() && record.value.spec().disks.iter().any(has_own_data);
+    !vm.is_desired_on() && !vm.is_deleted() && (is_clone() || can_take_over())
 }
 
 /// What a stopped clone waits for before it has its disks; `None`: nothing. Fails if its host could not create them.
@@ -169,7 +181,7 @@ pub fn unstarted_clone(view: &ClusterView) -> Option<&VmRecord> {
         matches!(file, DiskLocation::Volume { volume, .. }
             if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) && !named.contains(volume))
     };
-    let lacks_disks = |vm: &VmView| vm.status.is_none() || needs_disks_while_off(view, vm);
+    let lacks_disks = |vm: &VmView| vm.status.is_none() || (!vm.has_volumes() && needs_disks_while_off(view, vm));
     let mut unstarted = view.vm_records().filter(|vm| lacks_disks(&view.vms[&vm.id()]));
     unstarted.find(|vm| !vm.is_deleted() && vm.spec().disk_locations().any(is_copy))
 }

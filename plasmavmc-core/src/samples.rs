@@ -231,6 +231,20 @@ impl Cluster {
         cluster.with_power_off(number)
     }
 
+    /// The record of disks that were kept on this host when the VM was deleted.
+    pub fn with_kept_disks(mut self, vm: u32, host: HostId) -> Self {
+        let kept = crate::stored::KeptDisks {
+            raw_volumes: BTreeSet::new(),
+            firmware: None,
+            vm_name: VmName::new("old").unwrap(),
+            at_ms: NOW_MS,
+            options: String::new(),
+            host: Some(host),
+        };
+        self.view.put(crate::stored::Entry::KeptDisks(vm_id(vm), kept), 1);
+        self
+    }
+
     pub fn with_nfs_vm(mut self, number: u32) -> Self {
         use plasmavmc_types::{Disk, DiskLocation};
 

@@ -71,6 +71,19 @@ impl VmView {
         self.status.as_ref().is_some_and(|it| !it.value.volumes.is_empty())
     }
 
+    /// For each kept disk that the VM has yet to take over, the deleted VM that had it.
+    pub fn awaited_kept_disks(&self) -> impl Iterator<Item = VmId> {
+        let disks = self.record.iter().flat_map(|record| &record.value.spec().disks);
+        disks.filter_map(move |disk| {
+            let (from, volume) = (disk.kept_from?, disk.own_volume()?);
+            let is_taken = self
+                .status
+                .as_ref()
+                .is_some_and(|it| it.value.volumes.contains(&volume));
+            (!is_taken).then_some(from)
+        })
+    }
+
     /// Whether the VM is placed on this host, or is migrating to it.
     pub fn involves_host(&self, host: HostId) -> bool {
         self.host() == Some(host) || self.migration_to(host).is_some()

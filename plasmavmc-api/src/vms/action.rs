@@ -14,6 +14,7 @@ use plasmavmc_core::vms::lifecycle::{
     Rejection, admit_delete, admit_operation, check_not_moving_disks, check_not_restoring, rejection,
 };
 use plasmavmc_core::vms::visible;
+use plasmavmc_core::vms::volumes::must_keep_disks;
 use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
@@ -207,7 +208,7 @@ pub fn action_transaction(
             .blocked_by(copy.id)
             .into());
     }
-    if order.keep_disks {
+    if order.keep_disks || (order.kind == OperationKind::Delete && must_keep_disks(vm)) {
         check_not_restoring(vm)?;
         if !order.is_replaced_by_restore {
             check_not_moving_disks(vm)?;

@@ -127,7 +127,8 @@ fn confirm_deletion(vm: &Vm, args: &DeleteArgs) -> Result<(), Failure> {
         _ if args.force => "; it will be killed",
         _ => "",
     };
-    let disks = if args.keep_disks { "" } else { " and its disks" };
+    let keeps_disks = args.keep_disks || vm.conditions.iter().any(|condition| condition.name == "kept-disks");
+    let disks = if keeps_disks { "" } else { " and its disks" };
     confirm(&format!(
         "Permanently delete vm {}{disks} (vmid {}, {state}{kill_warning})?",
         vm.name, vm.vmid
@@ -185,6 +186,7 @@ pub async fn wait_and_report(
         match &summary.kept_spec {
             Some(spec) => format!("{done}\n{}", with_create_command(&ended.step, spec)),
             None if ended.kind == "migrate" && ended.items.is_empty() => format!("{done}: {}", ended.step),
+            None if ended.step.starts_with("its disks are kept") => format!("{done}\n{}", ended.step),
             None => done,
         }
     };

@@ -1,5 +1,5 @@
 //! Finds a host for unplaced VMs that should run, in boot order: higher priority first, then older first. A clone
-//! that stays off gets one, too, for its disks.
+//! that stays off gets one, too, for its disks, and so does a VM that takes over kept disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

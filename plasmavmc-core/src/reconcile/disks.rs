@@ -1,5 +1,5 @@
 //! The volumes of a VM: created once, before it is started with them for the first time, and removed with it. Those of
-//! a clone are created at once, also if it stays off.
+//! a clone are created at once, and kept ones are taken over at once, also if the VM stays off.
 //!
 //! The created volumes are listed in the status, which stays with the VM from host to host. So a volume that is absent
 //! later counts as missing, usually because its pool is not mounted, and is never created again.
@@ -14,7 +14,7 @@ use super::{HostAction, WriteKind};
 use crate::stored::{Entry, Key};
 use crate::transaction::MAX_OPERATIONS_PER_TXN;
 use crate::view::Stored;
-use crate::vms::conditions::{self, CREATING_DISKS, CREATION_FAILED_PREFIX};
+use crate::vms::conditions::{self, CREATING_DISKS, CREATION_FAILED_PREFIX, KEPT_DISKS};
 use crate::vms::visible::is_confirmed_stopped;
 
 const MAX_FAILURE_BYTES: usize = 900;
@@ -32,6 +32,11 @@ pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction>
             fields
                 .firmware
                 .extend(placed.context.vm.inherited_firmware.iter().flatten());
+        }
+        let is_taking_over = placed.context.vm.stored.awaited_kept_disks().next().is_some();
+        if is_taking_over && conditions::has(status, CREATING_DISKS) {
+            let text = "it has taken over kept disks: until it is started, deleting it keeps its disks";
+            conditions::set(&mut fields.conditions, KEPT_DISKS, text);
         }
         fields.volumes.clone_from(volumes);
     })?;

@@ -182,6 +182,11 @@ fn claim_vm(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
         ready_since_ms: None,
         memory_mb: Some(placed.record.value.spec().memory_mb),
     };
+    if matches!(kind, ClaimKind::Stopped)
+        && let Some(text) = on_any_host.and_then(|status| conditions::text_of(&status.value, conditions::KEPT_DISKS))
+    {
+        conditions::set(&mut fields.conditions, conditions::KEPT_DISKS, text);
+    }
     truncate_status(&mut fields);
     let status = VmStatus::new(fields).ok()?;
     let change = placed

@@ -1,5 +1,5 @@
 //! Conditions in which a host records its progress with a VM. They are part of the status, so that a restarted server
-//! can continue from there. A new claim removes all of them.
+//! can continue from there. A claim for a start removes all of them.
 
 use plasmavmc_types::{Condition, ShortName, VmStatus};
 
@@ -13,6 +13,8 @@ pub const NO_DISKS: &str = "no-disks";
 pub(crate) const CREATING_DISKS: &str = "creating-disks";
 /// The start of the condition's text after a failure that waiting is unlikely to end.
 pub(crate) const CREATION_FAILED_PREFIX: &str = "its disks could not be created: ";
+/// The VM has taken over kept disks while it was off, and has not been started since. A deletion keeps its disks.
+pub(crate) const KEPT_DISKS: &str = "kept-disks";
 /// The VM is paused, or about to be, until there is space for its disks. It then resumes by itself.
 pub const NO_SPACE: &str = "no-room";
 /// A client has paused a guest that QEMU had halted after a failed write. It does not resume by itself.

@@ -8,6 +8,7 @@ use plasmavmc_types::{
     Disk, DiskLocation, HostId, Image, ImageDigest, OperationId, PoolName, ShortName, VmId, VmName, VmSpec, Volume,
 };
 
+use super::conditions::{self, CREATING_DISKS, KEPT_DISKS};
 use crate::stored::{DroppedImage, Entry, KeptDisks, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
@@ -78,6 +79,13 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
 pub fn kept_volume_host(view: &ClusterView, disk: &Disk) -> Option<HostId> {
     let host = view.kept_disks.get(&disk.kept_from?)?.value.host?;
     view.hosts.get(&host)?.record.as_ref().map(|_| host)
+}
+
+/// Whether a deletion keeps the VM's disks without being asked to: it has taken over kept disks while it was off, or may
+/// be doing so now. Until it is started, deleting it only undoes a mistake, and must not cost their data.
+pub fn must_keep_disks(vm: &VmView) -> bool {
+    let has = |name: &str| vm.status.as_ref().is_some_and(|it| conditions::has(&it.value, name));
+    has(KEPT_DISKS) || (has(CREATING_DISKS) && vm.awaited_kept_disks().next().is_some())
 }
 
 /// Whether a VM is gone for good: no record of it is left, and no other VM has yet to take over one of its disks.

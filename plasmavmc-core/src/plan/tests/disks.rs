@@ -185,3 +185,21 @@ fn stopped_clones_are_spread_over_the_hosts_but_a_stopped_vm_of_an_image_stays_u
     new.view.put(image.into(), 1);
     check(&new, &[]);
 }
+
+#[test]
+fn a_stopped_vm_is_placed_where_its_kept_disks_are_once_that_is_known() {
+    let hosts = (1..=2).fold(Cluster::default(), |cluster, host| {
+        cluster.with_host(host, |fields| {
+            fields.facts.pools = vec![PoolName::new("default").unwrap()]
+        })
+    });
+    let heir = hosts.with_stopped_clone(1, |fields| {
+        fields.disks[0].backing.clear();
+        fields.disks[0].kept_from = Some(vm_id(9));
+    });
+    check(&heir, &[]);
+    for host in [host_id(1), host_id(2)] {
+        let actions = check(&heir.clone().with_kept_disks(9, host), &[ControlActionKind::Place]);
+        assert_eq!(placement_in(&actions[0]).0, host);
+    }
+}

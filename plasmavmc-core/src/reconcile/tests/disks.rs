@@ -192,3 +192,43 @@ fn a_stopped_clone_gets_its_disks_at_once_and_loses_them_if_it_is_deleted_meanwh
     let recorded = deleted.local(made).written("report stopped").written("report stopped");
     recorded.check("remove disks");
 }
+
+#[test]
+fn a_stopped_vm_takes_over_kept_disks_at_once_and_a_deletion_keeps_them_until_it_is_started() {
+    let must_keep = |it: &ReconcileFixture| crate::vms::volumes::must_keep_disks(&it.view().vms[&vm_id(1)]);
+    let heir = Cluster::with_hosts(2)
+        .with_kept_disks(9, host_id(1))
+        .with_stopped_clone(1, |fields| {
+            fields.disks[0].backing.clear();
+            fields.disks[0].kept_from = Some(vm_id(9));
+            fields.disks.push(disk("own"));
+        })
+        .with_placement(1, 1);
+    let all = heir.view.vm_record(vm_id(1)).unwrap().spec().own_volumes();
+    let claimed = ReconcileFixture::of(heir).written("claim stopped");
+    assert!(!must_keep(&claimed));
+    // The same goes for a VM that has a disk already.
+    let attached = claimed
+        .clone()
+        .local(|local| local.volumes = Some((attempt_id(NEW), [volume("own")].into())))
+        .written("report stopped");
+    assert!(!must_keep(&attached));
+    for fixture in [claimed, attached] {
+        let begun = fixture.written("report stopped");
+        begun.check("make disks");
+        assert!(must_keep(&begun));
+        let done = begun
+            .local(|local| local.volumes = Some((attempt_id(NEW), all.clone())))
+            .written("report stopped")
+            .written("report stopped");
+        done.check("nothing");
+        assert!(must_keep(&done));
+        assert!(crate::replicas::record::is_at_rest(&done.view().vms[&vm_id(1)]));
+
+        let on = DesiredPower::On;
+        let started = done
+            .cluster(|cluster| cluster.change_vm(1, |record| record.with_desired_power(on).unwrap()))
+            .written("claim starting");
+        assert!(!must_keep(&started));
+    }
+}

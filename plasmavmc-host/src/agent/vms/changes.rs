@@ -38,6 +38,8 @@ impl VmManager {
                 Key::Session(_) | Key::HostRecord(_) => self.mark_all_dirty(),
                 // Whether a VM is leased depends on where its devices are.
                 Key::DeviceReport(_) => self.mark_all_dirty(),
+                // A VM that is off may wait for them.
+                Key::KeptDisks(_) => self.mark_all_dirty(),
                 Key::Heartbeat(_) if storage_access_changed(change) => self.mark_all_dirty(),
                 _ => {}
             }

@@ -57,7 +57,18 @@ fn disks_that_are_kept_are_given_to_another_vm_by_what_was_printed() {
         let file = only_volume(directory)?.metadata()?.ino();
         let said = typed(&cluster, "vm delete old --force --yes --keep-disks").await?;
         let command = said.lines().find_map(|line| line.strip_prefix("plasmavmc "));
-        typed(&cluster, command.with_context(|| said.clone())?).await?;
+        let command = command.with_context(|| said.clone())?;
+        // A VM that stays off takes the disk over, but does not take it along when it is deleted.
+        typed(&cluster, &format!("{command} --stopped")).await?;
+        until("the disk to be taken over", SOON, async || {
+            let shown = typed(&cluster, "vm get old").await.map_err(|error| error.to_string())?;
+            shown.contains("kept-disks").then_some(()).ok_or(shown)
+        })
+        .await?;
+        let said = typed(&cluster, "vm delete old --yes").await?;
+        let options = said.lines().find_map(|line| line.split_once("to a new VM: "));
+        let (_, options) = options.with_context(|| said.clone())?;
+        typed(&cluster, &format!("{create} old {options}")).await?;
         ensure!(only_volume(directory)?.metadata()?.ino() == file, "it has a new disk");
         typed(&cluster, "vm delete old --force --yes").await?;
         ensure!(only_volume(directory).is_err(), "it is left behind");
