@@ -176,7 +176,7 @@ pub struct LocalVmState {
     /// without a known outcome: that one may still be committed and report that nothing runs, unless another claim
     /// comes before it.
     pub claimed_attempt: Option<AttemptId>,
-    /// Also why the volumes of a deleted VM could not be removed.
+    /// Also why the volumes of a deleted VM could not be removed. During a launch: why it could not be aborted.
     pub launch_failure: Option<LaunchFailure>,
     /// Its storage did not respond when the VM was to be launched, and still does not.
     pub is_storage_unresponsive: bool,

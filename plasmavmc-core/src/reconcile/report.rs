@@ -32,6 +32,12 @@ pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
             _ => report_live_machine(placed, status, machine),
         };
     }
+    let failure = placed.context.local.launch_failure.as_ref();
+    let failure = failure.filter(|failure| failure.attempt == status.attempt);
+    if let Some(failure) = failure.filter(|_| placed.context.local.activity == Some(MachineActivity::Launch)) {
+        let text = format!("its start is cancelled, but QEMU could not be killed: {}", failure.text);
+        return report_stray_process(placed, status, text);
+    }
     // The machine of another attempt is cleared first.
     let is_occupied = placed.context.machine().is_some()
         || matches!(
@@ -42,10 +48,10 @@ pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return None;
     }
     if let Some(why) = &placed.context.local.adoption_failure {
-        return report_unadopted(placed, status, why);
+        let text = format!("a process of the VM is running on this host and could not be adopted: {why}");
+        return report_stray_process(placed, status, text);
     }
-    let failure = placed.context.local.launch_failure.as_ref();
-    if let Some(failure) = failure.filter(|failure| failure.attempt == status.attempt && !is_exit_recorded(status)) {
+    if let Some(failure) = failure.filter(|_| !is_exit_recorded(status)) {
         return match failure.kind {
             LaunchFailureKind::Refused => exits::record_start_refusal(placed, &failure.text),
             LaunchFailureKind::ResourceBusy => {
@@ -180,9 +186,8 @@ fn may_still_power_off(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool
     given_up.is_some_and(|at_ms| placed.now_ms() < at_ms.saturating_add(grace_ms))
 }
 
-/// Reports a process that the server could not adopt. No second process is started, and the status says why.
-fn report_unadopted(placed: &PlacedVm<'_>, status: &VmStatus, why: &str) -> Option<HostAction> {
-    let text = format!("a process of the VM is running on this host and could not be adopted: {why}");
+/// Reports a process that the server could not adopt or kill. No second process is started, and the status says why.
+fn report_stray_process(placed: &PlacedVm<'_>, status: &VmStatus, text: String) -> Option<HostAction> {
     let next = placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::NOT_ADOPTED, text))?;
     if next == *status {
         return None;

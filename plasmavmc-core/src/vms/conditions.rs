@@ -37,7 +37,7 @@ pub(crate) const REBOOTING: &str = "rebooting";
 pub(crate) const POWERING_OFF: &str = "going-down";
 /// QEMU's process exists, but does not respond.
 pub const MONITOR_UNRESPONSIVE: &str = "monitor-silent";
-/// The VM has a running process that the server could not adopt.
+/// The VM has a running process that the server could not adopt, or could not kill while it started.
 pub const NOT_ADOPTED: &str = "left-alone";
 
 const MAX_TEXT_BYTES: usize = 1024;

@@ -264,6 +264,29 @@ fn a_launch_is_aborted_by_a_forced_stop_a_failover_or_a_deletion() {
 }
 
 #[test]
+fn a_launch_that_cannot_be_aborted_says_why_until_it_ends() {
+    let starting = Cluster::with_hosts(1)
+        .with_vm(1)
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Starting);
+    let launching = ReconcileFixture::of(starting).local(|local| local.activity = Some(MachineActivity::Launch));
+    let failed = launching.ordered(PULL).written("take").local(|local| {
+        local.launch_failure = Some(LaunchFailure {
+            attempt: attempt_id(1),
+            kind: LaunchFailureKind::ResourceBusy,
+            text: "the guard is not responding".to_owned(),
+        });
+    });
+    let reported = failed.written("report starting");
+    let status = &reported.view().vms[&vm_id(1)].status.as_ref().unwrap().value;
+    let text = conditions::text_of(status, NOT_ADOPTED).unwrap();
+    assert!(text.ends_with("killed: the guard is not responding"), "{text}");
+    reported.check("abort launch");
+    let ended = reported.local(|local| local.activity = None);
+    assert!(!ended.written("report starting").has_condition(NOT_ADOPTED));
+}
+
+#[test]
 fn a_restart_stops_and_starts_and_waits_for_the_agent() {
     let taken = ReconcileFixture::running().ordered(RESTART).written("take running");
     taken.check("ask and stop");

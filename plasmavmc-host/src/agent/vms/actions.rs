@@ -204,7 +204,7 @@ impl VmManager {
         let abort = entry.abort_launch.clone();
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let keepers = self.deps.keepers.clone();
-        let launched = work::start_qemu(provisioner, keepers, permits, start, abort);
+        let launched = work::start_qemu(provisioner, keepers, permits, start, abort, self.events.clone());
         self.spawn_activity(vm, MachineActivity::Launch, launched.map(ActionResult::Launched));
     }
 
@@ -227,6 +227,10 @@ impl VmManager {
                 if self.finish_action(vm, action_id) {
                     self.on_action_finished(vm, result);
                 }
+            }
+            HostEvent::AbortFailed { vm, failure } => {
+                self.dirty.insert(vm);
+                self.entries.entry(vm).or_default().launch_failed = Some(failure);
             }
             HostEvent::MigrationProgress { vm, sending } => {
                 self.dirty.insert(vm);
@@ -257,6 +261,7 @@ impl VmManager {
         let entry = self.entries.entry(vm).or_default();
         match result {
             ActionResult::Launched(Ok(machine)) => {
+                entry.launch_failed = None;
                 let starts_paused = entry.starts_paused;
                 self.track_machine(vm, machine, ObservedGuest::default(), starts_paused);
             }

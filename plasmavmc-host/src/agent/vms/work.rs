@@ -24,7 +24,7 @@ use plasmavmc_net::NetError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{WriteError, failpoint, task};
 use plasmavmc_types::{AttemptId, Generation, OperationId, ReadyCondition, VmId, Volume};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
@@ -64,6 +64,8 @@ pub enum HostEvent {
         action_id: u64,
         result: ActionResult,
     },
+    /// The QEMU of an aborted start could not be killed. The start goes on, and the kill is repeated.
+    AbortFailed { vm: VmId, failure: LaunchFailure },
     /// Progress of an outgoing migration.
     MigrationProgress {
         vm: VmId,
@@ -132,6 +134,7 @@ pub async fn start_qemu(
     permits: Arc<Semaphore>,
     start: StartAttempt,
     abort: CancellationToken,
+    events: mpsc::Sender<HostEvent>,
 ) -> Result<Machine, FailedStart> {
     let started = async {
         let is_replicated = keepers.prepare_vm_start(start.id, &start.spec).await?;
@@ -154,7 +157,7 @@ pub async fn start_qemu(
     };
     let result = tokio::select! {
         result = started => result,
-        never = kill_when_aborted(&provisioner, &start, &abort) => match never {},
+        never = kill_when_aborted(&provisioner, &start, &abort, &events) => match never {},
     };
     match result {
         Ok(machine) => Ok(machine),
@@ -166,13 +169,25 @@ pub async fn start_qemu(
 }
 
 /// The start notices that its QEMU is gone, and cleans up. The kill is repeated, because QEMU may not exist yet.
-async fn kill_when_aborted(provisioner: &Provisioner, start: &StartAttempt, abort: &CancellationToken) -> Infallible {
+async fn kill_when_aborted(
+    provisioner: &Provisioner,
+    start: &StartAttempt,
+    abort: &CancellationToken,
+    events: &mpsc::Sender<HostEvent>,
+) -> Infallible {
     let (vm, attempt) = (start.id, start.attempt);
     abort.cancelled().await;
     tracing::info!(%vm, %attempt, "aborting the start of the VM");
     loop {
         if let Err(error) = provisioner.kvm.guard_client.kill(ChildKey { vm, attempt }).await {
             tracing::warn!(%vm, %error, "cannot kill the QEMU of an aborted start");
+            let failure = LaunchFailure {
+                attempt,
+                kind: LaunchFailureKind::ResourceBusy,
+                text: error_chain(&error),
+            };
+            // An error means that the loop has ended.
+            let _ = events.send(HostEvent::AbortFailed { vm, failure }).await;
         }
         tokio::time::sleep(ABORT_INTERVAL).await;
     }
