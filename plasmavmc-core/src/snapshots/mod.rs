@@ -354,6 +354,10 @@ impl<'a> VmDisks<'a> {
                 let message = format!("VM {name} has no replica: set its replicas to 2");
                 Err(failed_precondition("NOT_REPLICATED", message))
             }
+            DiskTask::Scrub if self.vm.replicas.is_none() => {
+                let message = format!("VM {name} has no replica yet: scrub it when its replicas are in sync");
+                Err(failed_precondition("SCRUB_INCOMPLETE", message))
+            }
             _ => Ok(()),
         }
     }

@@ -385,7 +385,20 @@ fn a_revert_to_undo_is_refused_if_its_disks_stayed_on_another_host() {
 fn a_scrub_without_a_replica_is_refused() {
     let single = with_disk(Cluster::with_hosts(2), 1, 1);
     assert_eq!(refusal_of(&single, &DiskTask::Scrub).unwrap().reason, "NOT_REPLICATED");
-    let replicated = single.with_custom_vm(1, |fields| (fields.disks, fields.replicas) = (vec![disk("root")], 2));
+    let mut replicated = single.with_custom_vm(1, |fields| (fields.disks, fields.replicas) = (vec![disk("root")], 2));
+    let early = refusal_of(&replicated, &DiskTask::Scrub).unwrap();
+    assert_eq!(early.reason, "SCRUB_INCOMPLETE");
+    let session = replicated.view.hosts[&host_id(1)].session.as_ref().unwrap();
+    let replica = Replica::in_sync(ReplicaEpoch::FIRST, session.value.boot_id, ReplicaEpoch::FIRST);
+    let replicas = ReplicaRecord {
+        epoch: ReplicaEpoch::FIRST,
+        live: true,
+        clean: false,
+        moving: None,
+        handover: None,
+        replicas: [(host_id(1), replica), (host_id(2), replica)].into(),
+    };
+    replicated.view.put(Entry::Replicas(vm_id(1), replicas), 900);
     assert_eq!(refusal_of(&replicated, &DiskTask::Scrub), None);
 }
 

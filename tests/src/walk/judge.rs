@@ -23,11 +23,6 @@ const KNOWN_ISSUES: &[(Category, &str, &str)] = &[
     ),
     (
         Category::Failed,
-        "failed (NOT_REPLICATED)",
-        "A scrub just before a VM gets its first replica",
-    ),
-    (
-        Category::Failed,
         "started without replication support",
         "whose QEMU was started without support for replicas is accepted",
     ),
