@@ -60,8 +60,9 @@ impl World {
             HostAction::ResumeOnDestination { .. } | HostAction::ResumeOnSource { .. } => {
                 self.begin_switchover(site, run, &action)
             }
-            // In this model VMs keep their devices, and no QEMU hangs while it starts.
-            HostAction::ChangeDevice { .. } | HostAction::AbortLaunch { .. } => {}
+            // In this model VMs keep their devices.
+            HostAction::ChangeDevice { .. } => {}
+            HostAction::AbortLaunch { vm } => self.abort_launch(site, vm),
             HostAction::Pause { vm, attempt } => self.begin_pause_or_resume(site, run, (vm, attempt), false),
             HostAction::Resume { vm, attempt } => {
                 self.check_resume(vm, attempt);
@@ -142,6 +143,18 @@ impl World {
         }
         let duration_ms = self.rng.in_range(self.setup.delays.launch);
         self.begin_vm_work(site, run, vm, (MachineActivity::Launch, work), duration_ms);
+    }
+
+    /// The launch fails without a crash, as a refused one does. One that waits for its keeper has no QEMU to kill yet.
+    fn abort_launch(&mut self, site: usize, vm: VmId) {
+        let has_guard = self.sites[site].guard.is_some();
+        if let Some(entry) = self.vm_entry_mut(site, vm)
+            && has_guard
+            && entry.approval == StartApproval::Granted
+            && matches!(entry.work, Some(VmWork::Launch { receives: false, .. }))
+        {
+            entry.approval = StartApproval::Refused;
+        }
     }
 
     fn request_start_approval(&mut self, site: usize, vm: VmId, snapshot: &HostSnapshot) {

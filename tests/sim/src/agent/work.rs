@@ -50,7 +50,7 @@ impl World {
             VmWork::Launch { attempt, .. } => {
                 let done = match fails {
                     _ if approval == StartApproval::Refused => {
-                        Err((LaunchFailureKind::ResourceBusy, "its replicas are not ready".to_owned()))
+                        Err((LaunchFailureKind::ResourceBusy, "refused or aborted".to_owned()))
                     }
                     true => Err(self.inject_launch_failure(site, vm, &work)),
                     false => self.execute_vm_work(site, vm, &work),
