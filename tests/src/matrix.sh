@@ -71,6 +71,8 @@ move_disk() {
         plasmavmc vm snapshot delete db unmoved
     fi
     local other=spare; case $KIND in default | twodisks | uefi) other=shared ;; nfs*) other=default ;; esac
+    # A QEMU that was started in a shared pool cannot get a replica, so it leaves that pool only without HA.
+    [[ $KIND != ceph && $KIND != nfs ]] || plasmavmc vm update db --ha off
     for pool in $other $DISK_POOL; do
         local before=$(boot); put $pool
         if [[ $STORES =~ uefi|tpm ]]; then
@@ -81,6 +83,7 @@ move_disk() {
         fi
         has $pool; has added $ADDED
     done
+    [[ $KIND != ceph && $KIND != nfs ]] || plasmavmc vm update db --ha auto
     [[ $DISK_POOL == ceph ]] || { plasmavmc vm snapshot revert db unmoved --discard-undo; has unmoved; }
 }
 failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
