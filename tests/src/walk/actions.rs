@@ -6,7 +6,7 @@ use plasmavmc_proto::api::vm::State;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
-use super::judge::{disk_names, first_pool, has_rules};
+use super::judge::{affinity, disk_names, first_pool};
 use super::lane::{Lane, Step};
 use super::ledger::Contents;
 use super::record::Category;
@@ -50,6 +50,8 @@ pub enum Action {
     RestoreAs,
     Scrub,
     Export,
+    /// Nothing, for the rest of a storm. An action could repair what the cluster has to repair by itself.
+    Rest,
 }
 
 impl Action {
@@ -100,7 +102,8 @@ impl Action {
             }
             Self::Migrate => when(vm.power_on, 2.0, 0.1),
             // Rules matter only if they are there when a fault strikes, so they come early in the life of a VM.
-            Self::BindToHosts | Self::RelateToVm => when(has_rules(vm), 0.7, 2.5),
+            Self::BindToHosts => when(affinity(vm).hosts.is_empty(), 3.0, 0.7),
+            Self::RelateToVm => when(affinity(vm).apart_from.is_empty(), 2.0, 0.7),
             Self::AddDisk => when(disks < MAX_DISKS, 1.0, 0.0),
             Self::GrowDisk => when(disks > 0, 1.0, 0.0),
             Self::RemoveDisk => when(disks > 1, 2.0, 0.0),
@@ -110,6 +113,9 @@ impl Action {
             Self::Snapshot | Self::Backup => when(disks > 0, 1.5, 0.2),
             Self::Revert | Self::DeleteSnapshot => when(lane.subject.snapshots.is_empty(), 0.0, 1.5),
             Self::Restore | Self::RestoreLive | Self::RestoreAs => when(backups == 0, 0.0, 0.7),
+            Self::Rest if lane.walk.weather.calm().is_some() => 0.0,
+            // What is off or bound to hosts recovers in ways of its own.
+            Self::Rest => when(vm.power_on && affinity(vm).hosts.is_empty(), 0.5, 8.0),
             // They take long, and mostly wait.
             Self::Scrub => 0.5,
             _ => 1.0,
@@ -178,6 +184,7 @@ impl Lane<'_> {
             Action::Restore | Action::RestoreLive | Action::RestoreAs => self.restore(action, name),
             Action::Scrub => self.scrub(name),
             Action::Export => self.export(vm),
+            Action::Rest => Ok(self.rest()),
         }
     }
 
@@ -249,9 +256,9 @@ impl Lane<'_> {
     fn bind_to_hosts(&mut self, vm: &Vm) -> Step {
         let (name, host, other) = (&vm.name, &vm.host, self.other_host(vm));
         let rule = match self.random.random_range(0..6) {
-            0 | 5 if !host.is_empty() => format!("--host {host}"),
-            1 if !host.is_empty() => format!("--host {host} --host {other}"),
-            2 => format!("--prefer-host {other}"),
+            0..3 if !host.is_empty() => format!("--host {host}"),
+            3 if !host.is_empty() => format!("--host {host} --host {other}"),
+            4 => format!("--prefer-host {other}"),
             _ => "--set affinity.hosts=".to_owned(),
         };
         self.act(&format!("vm update {name} {rule}"))

@@ -6,9 +6,10 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use clap::ValueEnum;
 use parking_lot::Mutex;
+use plasmavmc_proto::api::Vm;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -16,7 +17,8 @@ use rustix::fs::FallocateFlags;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Walk;
-use super::judge::has_to_fail_over;
+use super::actions::Action;
+use super::judge::{has_other_replica, has_to_fail_over, is_recovering};
 use super::record::Category;
 use super::weather::{Activity, pause};
 use super::world::{MEMBERS, World};
@@ -70,6 +72,10 @@ impl Fault {
         matches!(self, Self::DeadHost | Self::Blackout | Self::QemuStopped)
     }
 
+    fn reboots(self) -> bool {
+        matches!(self, Self::PowerCut | Self::DeadHost | Self::Blackout)
+    }
+
     fn is_of_network(self) -> bool {
         matches!(self, Self::HostCutOff | Self::LinkCut)
     }
@@ -85,6 +91,8 @@ struct Director<'a> {
     cuts: Mutex<Vec<Links>>,
     /// In this storm.
     had_blackout: AtomicBool,
+    /// The host that has last lost its power in this storm.
+    rebooted: Mutex<Option<usize>>,
 }
 
 /// Makes storms and calms until the walk is over.
@@ -94,6 +102,7 @@ pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
         active: Mutex::default(),
         cuts: Mutex::default(),
         had_blackout: AtomicBool::new(false),
+        rebooted: Mutex::default(),
     };
     let weather = &walk.weather;
     let wait_until = |condition: &dyn Fn() -> bool| {
@@ -110,6 +119,7 @@ pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
         }
         weather.begin_storm();
         director.had_blackout.store(false, Ordering::Relaxed);
+        *director.rebooted.lock() = None;
         director.storm(&mut random);
         walk.record.note("", "", "all faults have ended");
         weather.end_storm(walk.world.freezes());
@@ -120,6 +130,7 @@ impl Director<'_> {
     fn storm(&self, random: &mut StdRng) {
         let (begun, mut idle_since) = (Instant::now(), Instant::now());
         let (mut gap, mut at_once) = (Duration::ZERO, 1);
+        let mut opening = self.choose_opening(random);
         std::thread::scope(|scope| {
             while begun.elapsed() < STORM && !self.walk.weather.is_over() {
                 pause(POLL_INTERVAL);
@@ -127,9 +138,17 @@ impl Director<'_> {
                     idle_since = Instant::now();
                 }
                 let waited = idle_since.elapsed().checked_sub(gap);
-                let Some((fault, host, target)) = waited.and_then(|waited| self.choose(random, waited)) else {
+                let choice = opening.take().or_else(|| self.choose(random, waited?));
+                let Some((fault, host, target)) = choice else {
                     continue;
                 };
+                if fault.reboots() {
+                    // Another reboot often repairs what the last one has left stuck, and so hides it.
+                    if random.random_ratio(9, 10) && self.is_recovering_from_reboot() {
+                        continue;
+                    }
+                    *self.rebooted.lock() = Some(host);
+                }
                 self.active.lock().push((fault, host));
                 self.had_blackout.fetch_or(fault == Fault::Blackout, Ordering::Relaxed);
                 let mut random_of_fault = StdRng::seed_from_u64(random.random());
@@ -144,6 +163,36 @@ impl Director<'_> {
                 at_once = if random.random_ratio(2, 5) { 2 } else { 1 };
             }
         });
+    }
+
+    /// Most storms begin with a power cut for a protected VM, because later in a storm few VMs are still protected.
+    fn choose_opening(&self, random: &mut StdRng) -> Option<(Fault, usize, Activity)> {
+        let world = self.walk.world;
+        let mut vms = world.read(async |client| client.list_vms().await).ok()??;
+        vms.retain(|vm| vm.power_on && has_other_replica(vm));
+        // One that cannot simply fail over has more ways to get stuck.
+        let weight = |vm: &Vm| if has_to_fail_over(vm, &vms) { 1 } else { 3 };
+        let vm = vms.choose_weighted(random, weight).ok()?;
+        let host = world.cluster.host_index(&vm.host).ok()?;
+        let fault = [
+            Some(Fault::PowerCut),
+            Some(Fault::PowerCut),
+            Some(Fault::DeadHost),
+            None,
+        ]
+        .choose(random)?;
+        Some(((*fault)?, host, Activity::new(Action::Rest, vm, world)))
+    }
+
+    fn is_recovering_from_reboot(&self) -> bool {
+        let world = self.walk.world;
+        let Some(host) = self.rebooted.lock().map(|host| world.cluster.host_name(host)) else {
+            return false;
+        };
+        let vms = world.read(async |client| client.list_vms().await);
+        vms.map_or(true, |vms| {
+            vms.iter().flatten().any(|vm| vm.host == host && is_recovering(vm))
+        })
     }
 
     /// For a while, it waits for an action and a fault that have not met yet.
@@ -276,9 +325,10 @@ impl Director<'_> {
 
     fn server(&self, host: usize) -> Result<crate::lab::hosts::Process> {
         let server = self.walk.world.cluster.server(host).context("it has no server")?;
-        let status = server.exit_status();
-        ensure!(status.is_none(), "its server has ended: {}", server.log_tail(3));
-        Ok(server)
+        match server.exit_status() {
+            Some(status) => Err(anyhow!("a server has ended with {status}: {}", server.log_tail(3))),
+            None => Ok(server),
+        }
     }
 
     fn without_links(&self, links: Links, meanwhile: impl FnOnce()) -> Result<()> {

@@ -103,13 +103,8 @@ fn has_local_disks(vm: &Vm) -> bool {
     pools(vm).any(|pool| ![SHARED_POOL, CEPH_POOL].contains(&pool))
 }
 
-fn affinity(vm: &Vm) -> Affinity {
+pub fn affinity(vm: &Vm) -> Affinity {
     vm.spec.as_ref().and_then(|it| it.affinity.clone()).unwrap_or_default()
-}
-
-pub fn has_rules(vm: &Vm) -> bool {
-    let rules = affinity(vm);
-    !rules.hosts.is_empty() || !rules.apart_from.is_empty()
 }
 
 /// Whether it has to keep apart from another VM, by its own rule or by that of the other.
@@ -140,10 +135,15 @@ pub fn check_cluster(status: &ClusterStatus) -> Result<(), String> {
     }
 }
 
+/// Whether another host has a replica that is in sync.
+pub fn has_other_replica(vm: &Vm) -> bool {
+    let mut in_sync = vm.replication.iter().flat_map(|it| &it.in_sync);
+    in_sync.any(|host| *host != vm.host)
+}
+
 /// Whether a VM of a dead host could run elsewhere, so that it has to.
 pub fn has_to_fail_over(vm: &Vm, all: &[Vm]) -> bool {
-    let mut in_sync = vm.replication.iter().flat_map(|it| &it.in_sync);
-    let has_data = !has_local_disks(vm) || in_sync.any(|host| *host != vm.host);
+    let has_data = !has_local_disks(vm) || has_other_replica(vm);
     let is_free = affinity(vm).hosts.is_empty() && !all.iter().any(|other| is_kept_apart(vm, other));
     vm.power_on && vm.leased && !vm.deleting && has_data && is_free
 }

@@ -1,7 +1,7 @@
 //! A lane takes one VM after the other from its creation to its deletion, one action at a time.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use plasmavmc_proto::api::Vm;
@@ -153,9 +153,11 @@ impl<'a> Lane<'a> {
     fn step(&mut self) -> Result<(), Violation> {
         let (action, vm) = match self.fetch()? {
             // Mostly, a user waits. The next action might repair what the cluster has to repair by itself.
-            Some(vm) if judge::is_recovering(&vm) && self.random.random_ratio(14, 15) => {
-                pause(RECOVERY_INTERVAL);
-                return Ok(());
+            Some(vm) if judge::is_recovering(&vm) && self.random.random_ratio(4, 5) => {
+                while self.walk.weather.calm().is_none() && self.fetch()?.as_ref().is_some_and(judge::is_recovering) {
+                    pause(RECOVERY_INTERVAL);
+                }
+                return self.settle();
             }
             Some(vm) => (self.choose_action(&vm), vm),
             None => {
@@ -174,7 +176,7 @@ impl<'a> Lane<'a> {
         let outcome = self.perform(action, &vm)?;
         self.walk.weather.set_activity(self.index, None);
         self.walk.record.count(|report| {
-            report.steps += 1;
+            report.steps += u64::from(action != Action::Rest);
             *report.outcomes.entry(outcome.name()).or_default() += 1;
         });
         // The next action meets either a VM at rest, or what this one has left to do.
@@ -212,19 +214,27 @@ impl<'a> Lane<'a> {
         chosen.map_or(Action::Update, |(action, _)| *action)
     }
 
+    /// Lets faults aim at the VM.
+    fn announce(&self) {
+        let activity = Activity::new(self.current.0, &self.current.1, self.walk.world);
+        self.walk.weather.set_activity(self.index, Some(activity));
+    }
+
+    pub fn rest(&mut self) -> Outcome {
+        self.announce();
+        self.subject.is_steady = false;
+        while self.walk.weather.calm().is_none() {
+            pause(RECOVERY_INTERVAL);
+        }
+        Outcome::Done(serde_json::Value::Null)
+    }
+
     /// Runs a command, waits until what it has begun has ended, and judges the outcome.
     pub fn act(&mut self, command: &str) -> Step {
-        let (walk, (action, vm)) = (self.walk, self.current.clone());
-        let replicas = vm.replication.iter().flat_map(|it| &it.hosts);
-        let hosts = [&vm.host].into_iter().chain(replicas.filter(|host| **host != vm.host));
-        let activity = Activity {
-            action,
-            vm_id: vm.id.clone(),
-            hosts: hosts.flat_map(|host| walk.world.cluster.host_index(host)).collect(),
-            begun: Instant::now(),
-        };
+        let (walk, action) = (self.walk, self.current.0);
         let calm = walk.weather.calm().filter(|calm| *calm == self.recovered);
-        walk.weather.set_activity(self.index, Some(activity));
+        self.announce();
+
         let outcome = walk.world.command(&self.subject.name, command);
         let was_calm = calm.is_some() && calm == walk.weather.calm();
         self.subject.is_steady &= was_calm && !action.may_boot();

@@ -52,7 +52,7 @@ pub struct Options {
     #[arg(long, default_value_t = 4.0)]
     pub minutes: f64,
     /// How many VMs act at once
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 6)]
     pub vms: usize,
     /// Leave out Ceph, also if the seed draws it
     #[arg(long)]

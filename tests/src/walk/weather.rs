@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use plasmavmc_proto::api::Vm;
 
 use super::actions::Action;
+use super::world::World;
 
 /// How long the product may take to reach a state, while no fault is in its way.
 const PATIENCE: Duration = Duration::from_secs(75);
@@ -23,6 +25,19 @@ pub struct Activity {
     /// The VM's host, and then the others that take part.
     pub hosts: Vec<usize>,
     pub begun: Instant,
+}
+
+impl Activity {
+    pub fn new(action: Action, vm: &Vm, world: &World<'_>) -> Self {
+        let replicas = vm.replication.iter().flat_map(|it| &it.hosts);
+        let hosts = [&vm.host].into_iter().chain(replicas.filter(|host| **host != vm.host));
+        Self {
+            action,
+            vm_id: vm.id.clone(),
+            hosts: hosts.flat_map(|host| world.cluster.host_index(host)).collect(),
+            begun: Instant::now(),
+        }
+    }
 }
 
 #[derive(Debug)]

@@ -53,6 +53,8 @@ pub enum Kind {
     Sata,
     Uefi,
     Tpm,
+    /// With a network card too.
+    CloudInit,
     Shared,
     Ceph,
 }
@@ -72,6 +74,7 @@ impl Kind {
             Self::Sata => (&["root"], ",bus=sata".to_owned(), ""),
             Self::Uefi => (&["root"], String::new(), "--uefi"),
             Self::Tpm => (&["root"], String::new(), "--tpm"),
+            Self::CloudInit => (&["root"], String::new(), "--user walker --nic user"),
             Self::Shared => (&["root"], format!(",pool={SHARED_POOL}"), ""),
             Self::Ceph => (&["root"], format!(",pool={CEPH_POOL}"), ""),
         };
