@@ -129,7 +129,7 @@ enum Command {
     Bench(ForwardedCommand),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
     #[command(
-        after_help = "`cargo xtask torture help` lists the kinds, and `cargo xtask torture ha --help` the options of one."
+        after_help = "`cargo xtask torture help` lists the kinds, and `cargo xtask torture kv --help` the options of one."
     )]
     Torture(ForwardedCommand),
     /// Pack what is installed on a host: a Debian package and a tarball, in target/package

@@ -15,7 +15,7 @@ use crate::{catalog, needs, step};
 
 const SIMULATOR: &str = "plasmavmc-sim";
 
-/// The program and its arguments for a command of xtask, such as `torture ha --quick`.
+/// The program and its arguments for a command of xtask, such as `torture kv --quick`.
 pub fn forwarded_command(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<Command> {
     let has_subcommand = arguments
         .first()

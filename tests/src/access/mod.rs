@@ -28,8 +28,7 @@ use uuid::Uuid;
 use self::outages::Outages;
 use self::strangers::RevokedCert;
 use crate::bench::failover::wall_ms;
-use crate::failover::torture::{VmsById, until_all_run};
-use crate::failover::{QemuSampler, create_leased, ha_vm_request};
+use crate::failover::{QemuSampler, VmsById, create_leased, ha_vm_request, until_all_run};
 use crate::lab::cluster::NamespaceCluster;
 
 /// The hosts that stay. One more comes and goes.
@@ -267,8 +266,7 @@ impl<'a> TlsTorture<'a> {
         for host in 0..HOSTS {
             self.cluster.until_formed(host, HOSTS).await?;
         }
-        let (seen, _) = until_all_run(self.cluster, HOSTS, self.sampler, VMS).await?;
-        Ok(seen)
+        until_all_run(self.cluster, HOSTS, self.sampler, VMS).await
     }
 
     /// The key of the cluster, as a host has it. Fails while it is replaced there.

@@ -2,8 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
-use plasmavmc_tests::bench::{failover, guests, images, replicas, vms};
-use plasmavmc_tests::environments::bench as bench_apply;
+use plasmavmc_tests::bench::{failover, replicas, vms};
 use plasmavmc_tests::migration::bench as bench_move;
 use plasmavmc_tests::page;
 use plasmavmc_tests::snapshots::bench as bench_backup;
@@ -28,16 +27,8 @@ enum Command {
     Page,
     /// What a replica costs the writes to a disk.
     Disk(replicas::Options),
-    /// What a checkpoint costs the writes of a guest.
-    Seal,
     /// A full backup and an incremental one, and what they cost the guest.
     Backup(bench_backup::Options),
-    /// Importing images, cloning them and booting them, compared with the same by hand.
-    Image(images::Options),
-    /// What plasmavmc-agent costs in a guest, and 500 guests on their host.
-    Guest(guests::Options),
-    /// `plasmavmc apply` of 500 objects that are as declared.
-    Apply(bench_apply::Options),
 }
 
 fn main() -> Result<()> {
@@ -47,11 +38,7 @@ fn main() -> Result<()> {
         Command::Move(options) => print_figures(bench_move::run(&options)),
         Command::Page => page::run_browser_script("tests/bench.mjs"),
         Command::Disk(options) => print_figures(on_one_thread(replicas::run(&options))),
-        Command::Seal => print_figures(plasmavmc_tests::bench::seals::run()),
         Command::Backup(options) => print_figures(bench_backup::run(&options)),
-        Command::Image(options) => print_figures(images::run(&options)),
-        Command::Guest(options) => print_figures(on_one_thread(guests::run(&options))),
-        Command::Apply(options) => print_figures(bench_apply::run(&options)),
     }
 }
 

@@ -9,12 +9,11 @@ use std::time::Instant;
 use clap::{Parser, Subcommand};
 use plasmavmc_tests::guests::{channel, debian, patch};
 use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, Program};
-use plasmavmc_tests::matrix;
 use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::snapshots::live_restore;
 use plasmavmc_tests::store::{corrupt, follower, kv};
-use plasmavmc_tests::vms::{adopt, comeback, life, race};
-use plasmavmc_tests::{access, clients, environments, failover, hosts, networks, page, shared, walk};
+use plasmavmc_tests::vms::{adopt, race};
+use plasmavmc_tests::{access, clients, environments, hosts, networks, nfs, page, walk};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -42,44 +41,26 @@ enum Command {
     Api(race::Options),
     /// A server that dies at every step of its work.
     Failpoints(Failpoints),
-    /// Hosts that die, are cut off and return, at random. No VM may run twice, and all must run again.
-    Ha(failover::torture::Options),
-    /// Guests with replicated disks, under faults of both copies. No acknowledged write may get lost.
-    Disks(plasmavmc_tests::replicas::torture::Options),
     /// Measures the resync of a large disk after a power cut, and the pauses of a guest over a slow link.
     Resync(plasmavmc_tests::resync::Options),
-    /// Guests with disks in Ceph, under faults of hosts, networks and Ceph. No acknowledged write may get lost.
-    Shared(shared::Options),
+    /// A guest with its disk on NFS, under faults of hosts, networks and the NAS. No acknowledged write may get lost.
+    Nfs(nfs::Options),
     /// Fifty hosts with a thousand VMs, and the loss of a zone.
     Scale(plasmavmc_tests::scale::Options),
-    /// Every kind of VM through every action.
-    Matrix(matrix::Options),
     /// USB and PCI devices through migrations, failovers and replugs.
     Devices(plasmavmc_tests::devices::Options),
     /// Ansible, OpenTofu, Prometheus, clients of Proxmox, a fuzzer, single sign-on and apt.
     Clients(clients::Options),
     /// A live restore whose server is killed, and whose repository goes away.
     Restore(live_restore::Options),
-    /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
-    Layers(plasmavmc_tests::snapshots::torture::Options),
-    /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
-    Migrate(plasmavmc_tests::migration::torture::Options),
-    /// Empties a host with busy guests, and measures their pauses.
-    Drain(plasmavmc_tests::migration::drain::Options),
-    /// Killed servers and QEMUs: how soon the reported state is correct again.
-    Comeback(comeback::Options),
     /// Hundreds of VMs in one private network on one host.
     Crowd(networks::Options),
-    /// Restarts and reboots, also of guests that misbehave, and while the server is killed.
-    Life(life::Options),
     /// What needs a Debian guest: its journal after a kill and after a stop, its health, and VLANs.
     Debian(debian::Options),
     /// Updates of Debian guests: one fails, and the server is killed meanwhile.
     Patch(patch::Options),
     /// Everyday tasks and bad input on the web page, in a real browser; certificates from an ACME server.
     Page(page::Options),
-    /// One file is applied again and again, while the client, a server or a host dies.
-    Apply(environments::torture::Options),
     /// The examples of the documentation, with Debian guests that install their packages and containers.
     Examples(environments::examples::Options),
     /// The key of the cluster is replaced again and again, while hosts fail and everybody calls.
@@ -118,48 +99,26 @@ fn run(command: Command) -> anyhow::Result<bool> {
             block_on(race::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Failpoints(options) => run_failpoints(&options),
-        Command::Ha(options) => {
-            failover::torture::run(&options).and_then(|report| print_figures(&report, report.is_success()))
-        }
-        Command::Disks(options) => plasmavmc_tests::replicas::torture::run(&options)
-            .and_then(|report| print_figures(&report, report.is_success())),
         Command::Resync(options) => {
             plasmavmc_tests::resync::run(&options).and_then(|report| print_figures(&report, true))
         }
-        Command::Shared(options) => shared::run(&options).and_then(|it| print_figures(&it, it.is_success())),
+        Command::Nfs(options) => nfs::run(&options).and_then(|it| print_figures(&it, it.is_success())),
         Command::Scale(options) => {
             plasmavmc_tests::scale::run(&options).and_then(|it| print_figures(&it, it.is_success()))
         }
-        Command::Matrix(options) => matrix::run(&options).and_then(|it| print_figures(&it, it.broken == 0)),
         Command::Devices(options) => {
             plasmavmc_tests::devices::run(&options).and_then(|it| print_figures(&it, it.failed == 0))
         }
         Command::Clients(options) => clients::run(&options).and_then(|it| print_figures(&it, it.failed == 0)),
         Command::Restore(options) => live_restore::run(&options).and_then(|it| print_figures(&it, it.lost_writes == 0)),
-        Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
-            .and_then(|report| print_figures(&report, report.is_success())),
-        Command::Migrate(options) => plasmavmc_tests::migration::torture::run(&options)
-            .and_then(|report| print_figures(&report, report.is_success())),
-        Command::Drain(options) => {
-            plasmavmc_tests::migration::drain::run(&options).and_then(|report| print_figures(&report, true))
-        }
-        Command::Comeback(options) => {
-            block_on(comeback::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
-        }
         Command::Crowd(options) => {
             networks::run(&options).and_then(|report| print_figures(&report, report.is_success()))
-        }
-        Command::Life(options) => {
-            block_on(life::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Debian(options) => {
             block_on(debian::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Patch(options) => patch::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::Page(options) => page::run(&options).and_then(|it| print_figures(&it, it.failed.is_empty())),
-        Command::Apply(options) => {
-            environments::torture::run(&options).and_then(|report| print_figures(&report, report.is_success()))
-        }
         Command::Examples(options) => {
             environments::examples::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }

@@ -1,12 +1,9 @@
 //! `plasmavmc diff` and `apply` with real programs.
 //!
-//! [`torture`] kills what takes part in an apply, [`bench`] measures an apply that has nothing to do, and
 //! [`examples`] applies the files of the documentation.
 
-pub mod bench;
 pub mod examples;
 mod mirror;
-pub mod torture;
 mod typed;
 
 use std::time::Duration;
@@ -17,10 +14,10 @@ use serde_json::{Value, json};
 
 use crate::lab::cluster::{Client, NamespaceCluster, micro_request, until};
 
-pub use typed::{CliOutput, CliProcess, run_cli};
+pub use typed::{CliOutput, run_cli};
 
 /// Long enough for all guests of a file to boot under TCG, one after the other.
-pub const APPLY_TIMEOUT: Duration = Duration::from_secs(300);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(300);
 const DIFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit status of `plasmavmc diff` if it finds changes.
 const EXIT_HAS_CHANGES: i32 = 8;
@@ -50,14 +47,10 @@ pub async fn diff(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[
     Ok(plan.changes)
 }
 
-/// Starts `plasmavmc apply`.
-pub fn spawn_apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<CliProcess> {
-    CliProcess::spawn(cluster, host, &[&["apply", "--yes", "-f", file], flags].concat())
-}
-
 /// Runs `plasmavmc apply` until it ends.
 pub async fn apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<CliOutput> {
-    spawn_apply(cluster, host, file, flags)?.wait(APPLY_TIMEOUT).await
+    let words = [&["apply", "--yes", "-f", file], flags].concat();
+    run_cli(cluster, host, &words, APPLY_TIMEOUT).await
 }
 
 /// Waits until no server works on anything.

@@ -15,7 +15,7 @@ const REDIRECT_SCRIPT: &str = "to=$1; shift; exec \"$0\" \"$@\" >\"$to/stdout\" 
 
 /// A command that runs. It is killed when this value is dropped.
 #[derive(Debug)]
-pub struct CliProcess {
+struct CliProcess {
     line: String,
     process: Process,
     output: TempDir,
@@ -32,7 +32,7 @@ pub struct CliOutput {
 
 impl CliProcess {
     /// Starts `plasmavmc` on a host, which asks the server there.
-    pub fn spawn(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<Self> {
+    fn spawn(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<Self> {
         let output = tempfile::tempdir_in(cluster.lab().directory())?;
         let program = cluster.programs().cli.display().to_string();
         let to = output.path().display().to_string();
@@ -46,7 +46,7 @@ impl CliProcess {
     }
 
     /// Waits for the end.
-    pub async fn wait(&self, within: Duration) -> Result<CliOutput> {
+    async fn wait(&self, within: Duration) -> Result<CliOutput> {
         let what = format!("the end of {:?}", self.line);
         let ended = until(&what, within, async || self.process.exit_status().ok_or("it runs")).await;
         let ended = ended.with_context(|| self.output("stderr"))?;
@@ -55,10 +55,6 @@ impl CliProcess {
             stdout: self.output("stdout"),
             stderr: self.output("stderr"),
         })
-    }
-
-    pub fn kill(&self) {
-        self.process.kill();
     }
 
     /// What it has printed until now. A command that was killed at once has no files yet.
@@ -70,7 +66,7 @@ impl CliProcess {
 
 impl Drop for CliProcess {
     fn drop(&mut self) {
-        self.kill();
+        self.process.kill();
     }
 }
 

@@ -5,20 +5,20 @@
 
 pub mod guests;
 mod ledger;
+mod running;
 mod sampler;
-pub(crate) mod strikes;
-pub mod torture;
 mod watched;
 pub mod writers;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, HaPolicy, Vm, vm};
+use rustix::process::{Pid, Signal, kill_process};
 
 pub use ledger::{Ledger, LedgerEntry, LedgerReader};
+pub use running::{VmsById, until_all_run};
 pub use sampler::{DoubleRun, QemuSampler, process_state, start_ticks};
-pub use strikes::{FaultInjector, signal};
 pub use watched::with_watched_cluster;
 
 use crate::lab::cluster::{Client, NamespaceCluster, bare_vm_request, until};
@@ -134,4 +134,13 @@ pub async fn until_failed_over(cluster: &NamespaceCluster, asked: usize, vm: &Vm
         }
     })
     .await
+}
+
+/// Signals a process of the lab that was found a moment ago. If it has just ended, it needs no signal.
+pub fn signal(pid: u32, signal: Signal) -> Result<()> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("a pid")?;
+    match kill_process(pid, signal) {
+        Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+        Err(errno) => Err(errno.into()),
+    }
 }

@@ -13,7 +13,6 @@ use plasmavmc_proto::api::{Display, HaPolicy};
 use serde::Serialize;
 
 use super::guest::measure_downtime;
-use super::torture::MedianAndWorst;
 use super::{HOSTS, SETTLE_TIMEOUT, form_cluster, start_migration};
 use crate::lab::cluster::pool_disk;
 use crate::lab::cluster::{NamespaceCluster, micro_request, private_nic, until};
@@ -53,6 +52,19 @@ pub struct Report {
     pub replicated_ratio: f64,
     pub libvirt_pause_p50_ms: u128,
     pub libvirt_pause_max_ms: u128,
+}
+
+struct MedianAndWorst {
+    median: u128,
+    worst: u128,
+}
+
+impl MedianAndWorst {
+    fn from_samples(mut values: Vec<u128>) -> Option<Self> {
+        values.sort_unstable();
+        let (median, worst) = (*values.get(values.len() / 2)?, *values.last()?);
+        Some(Self { median, worst })
+    }
 }
 
 pub fn run(options: &Options) -> Result<Report> {

@@ -8,14 +8,12 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{DiskFormat, HaPolicy, Vm};
-use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::{HOSTS, SETTLE_TIMEOUT, vm_qemus};
 use crate::failover::guests::{ALWAYS_RESTART, workload_guest};
-use crate::lab::cluster::namespaced::SHARED_POOL;
 use crate::lab::cluster::{NamespaceCluster, private_nic, until};
 use crate::replicas::{Journal, is_protected};
 
@@ -28,16 +26,10 @@ const MEMORY_CHECK_SCRIPT: &str = "touch /damage; while :; do \
     [ \"$sum\" = \"$(md5sum </memory)\" ] || echo damaged >/damage; done &";
 
 /// Where the disk of a guest is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskLocation {
-    Shared,
     Replicated,
     Local,
-}
-
-impl DiskLocation {
-    pub const ALL: [Self; 3] = [Self::Shared, Self::Replicated, Self::Local];
 }
 
 #[derive(Debug)]
@@ -45,7 +37,6 @@ pub struct Guest {
     pub vm: Vm,
     pub disks: DiskLocation,
     pub journal: Journal,
-    pub address: Ipv4Addr,
     /// A shell in the guest, and how often it was asked: it counts that, too.
     shell: (BufReader<TcpStream>, u64),
 }
@@ -55,12 +46,7 @@ impl Guest {
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
         let listens = format!("mount -t devtmpfs dev /dev; nc -l -p {SHELL_PORT} -e /bin/sh & exec /init");
         let words = format!("journal micro.ip={address}/24 rdinit=/bin/sh -- -c \"{listens}\"");
-        let pool = if disks == DiskLocation::Shared {
-            SHARED_POOL
-        } else {
-            "default"
-        };
-        let mut request = workload_guest(&format!("guest-{number}"), &words, pool, 16)?;
+        let mut request = workload_guest(&format!("guest-{number}"), &words, "default", 16)?;
         request
             .disks
             .iter_mut()
@@ -76,16 +62,9 @@ impl Guest {
             vm,
             disks,
             journal,
-            address,
         };
         guest.until_healthy(cluster).await?;
         Ok(guest)
-    }
-
-    /// After the guest has booted again.
-    pub async fn reconnect(&mut self) -> Result<()> {
-        self.shell = (connect_shell(self.address).await?, 0);
-        Ok(())
     }
 
     /// Fails unless it is the same guest on the same connection, and its memory is sound.
@@ -111,7 +90,6 @@ impl Guest {
         self.vm = until("the VM to be in one place", SETTLE_TIMEOUT, async || {
             let vm = client.get_vm(&self.vm.id).await?;
             let is_protected = match self.disks {
-                DiskLocation::Shared => vm.leased,
                 DiskLocation::Replicated => is_protected(&vm),
                 DiskLocation::Local => true,
             };
@@ -130,7 +108,6 @@ impl Guest {
     /// Waits until no host has files of the VM that it does not need.
     pub async fn until_no_leftovers(&self, cluster: &NamespaceCluster) -> Result<()> {
         let copies = match self.disks {
-            DiskLocation::Shared => 0,
             DiskLocation::Local => 1,
             DiskLocation::Replicated => 2,
         };

@@ -4,10 +4,7 @@
 //! double run instead: a write is acknowledged twice.
 
 pub mod bench;
-pub mod drain;
-mod faults;
 mod guest;
-pub mod torture;
 
 use std::path::Path;
 use std::time::Duration;

@@ -78,7 +78,7 @@ impl Failpoints {
         );
         let all = String::from_utf8(listed.stdout)?;
         let is_of_clusters = |name: &str| CLUSTER_FAILPOINTS.iter().any(|start| name.starts_with(start));
-        // `torture migrate` reaches these.
+        // The system tests of migrations reach these.
         let all = all.lines().filter(|name| !name.starts_with("migration-"));
         let chosen = all.filter(|name| self.is_selected(name) && is_of_clusters(name) == of_clusters);
         Ok(chosen.map(str::to_owned).collect())

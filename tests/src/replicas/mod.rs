@@ -3,9 +3,7 @@
 //! The micro guest (`journal`) writes numbered records, flushes each, and then says so on its console. The [`Journal`]
 //! reads the console. Whatever it has read must be on every copy that counts, and the next boot must find it.
 
-pub(crate) mod faults;
 mod journal;
-pub mod torture;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -13,9 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{
-    CreateVmRequest, DiskBus, DiskFormat, Firmware, HaPolicy, PauseVmRequest, ResumeVmRequest, Vm, operation,
-};
+use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, PauseVmRequest, ResumeVmRequest, Vm, operation};
 
 pub use journal::{Journal, JournalSummary};
 
@@ -36,23 +32,6 @@ pub fn journal_guest(name: &str, format: DiskFormat) -> Result<CreateVmRequest> 
     request.set_ha(HaPolicy::Auto);
     request.replicas = 2;
     Ok(request)
-}
-
-/// Gives a journal guest UEFI and a TPM, and puts its last disk on this bus.
-pub fn use_other_devices(request: &mut CreateVmRequest, bus: DiskBus) {
-    request.tpm = true;
-    request.set_firmware(Firmware::Uefi);
-    request.disks.last_mut().into_iter().for_each(|disk| disk.set_bus(bus));
-    let boot = request.direct_boot.get_or_insert_default();
-    boot.kernel = PathBuf::from(&boot.kernel)
-        .with_file_name("bzimage")
-        .to_string_lossy()
-        .into_owned();
-    boot.cmdline += if bus == DiskBus::Sata {
-        ":/dev/sda micro.sata"
-    } else {
-        ":/dev/sda"
-    };
 }
 
 /// The hosts that have all data of a VM.

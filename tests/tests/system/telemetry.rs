@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::telemetry::Telemetry;
-use plasmavmc_tests::bench::guests::{AgentProcess, until_reported};
+use plasmavmc_tests::lab::machine::telemetry::{AgentProcess, until_reported};
 
 #[tokio::test]
 async fn agent_and_server_find_each_other_in_every_order() -> Result<()> {

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::abuse::interrupt_response;
 use super::guest::{BOOT_TIMEOUT, BootImage, Guest, POLL_INTERVAL, StartOrder, TELEMETRY_PORT};
 use super::{Options, Report};
-use crate::bench::guests::{disk_with_agent, until_reported};
+use crate::lab::machine::telemetry::{disk_with_agent, until_reported};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A frozen guest does not notice its pause, so plasmavmc-agent sends its next report when it is due.

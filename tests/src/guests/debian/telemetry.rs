@@ -8,8 +8,8 @@ use plasmavmc_kvm::guests::{InstallError, InstallOutcome, install_agent};
 use plasmavmc_kvm::machine::Machine;
 
 use super::run_script;
-use crate::bench::guests::until_reported;
 use crate::lab::machine::stripped_agent;
+use crate::lab::machine::telemetry::until_reported;
 
 /// Passes the checks before the swap, and then says nothing.
 const SILENT_AGENT_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = --version ] || exec sleep 1000\n";

@@ -2,6 +2,7 @@
 
 mod agent;
 mod specs;
+pub mod telemetry;
 mod test_host;
 
 pub use agent::{agent_binary, stripped_agent};

@@ -1,4 +1,4 @@
-//! Moving disks to another pool. `prove matrix` does it with every kind of VM, and `torture layers --moves` adds faults.
+//! Moving disks to another pool. `torture walk` does it with every kind of VM, and adds faults.
 
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
 use plasmavmc_tests::lab::hosts::HostDiskKind;

@@ -1,4 +1,4 @@
-//! Resyncs by layers. `prove resync` measures them, and `torture disks` adds faults.
+//! Resyncs by layers. `prove resync` measures them, and `torture walk` adds faults.
 
 use anyhow::Result;
 use plasmavmc_proto::api::CreateVmRequest;

@@ -1,4 +1,4 @@
-//! Snapshots of real guests. `torture layers` adds faults.
+//! Snapshots of real guests. `torture walk` adds faults.
 
 use anyhow::Result;
 use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskBus};

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::ExecExit;
-use plasmavmc_tests::bench::guests::{AGENT_DISK_MB, disk_with_agent, until_reported};
+use plasmavmc_tests::lab::machine::telemetry::{AGENT_DISK_MB, disk_with_agent, until_reported};
 use plasmavmc_tests::lab::machine::{disk, micro_spec, wait_for_boot};
 use plasmavmc_types::DiskFormat;
 

@@ -1,4 +1,4 @@
-# What the faults of nfs.rs run on a machine, after hosts/functions.sh. Gamma is the NAS and the witness.
+# What the faults of mod.rs run on a machine, after hosts/functions.sh. Gamma is the NAS and the witness.
 NAS=10.77.0.12
 
 install_package() {

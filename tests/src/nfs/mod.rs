@@ -1,6 +1,7 @@
-//! The faults of a cluster whose disks are on the kernel's NFS server, in the lab of machines.
+//! `torture nfs`: a guest that reports its writes has its disk on the kernel's NFS server, in the lab of machines. Hosts,
+//! networks and the NAS itself fail. No acknowledged write may get lost, and no VM may run twice.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +10,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
-use super::{Options, Report};
 use crate::hosts::{PACKAGE, SET_TIMINGS, read_document};
 use crate::lab::hosts::Process;
 use crate::lab::machine::guest_dir;
@@ -18,6 +18,40 @@ use crate::lab::prose::HOST_NAMES;
 
 const NAS: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(500);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Number of faults
+    #[arg(long, default_value_t = 20)]
+    pub faults: usize,
+    /// The same seed gives the same order of faults
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+    /// Only these faults
+    #[arg(long, value_delimiter = ',')]
+    pub only: Vec<Fault>,
+}
+
+/// The result, as one JSON object.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub nfs_faults: usize,
+    pub kinds: BTreeMap<Fault, u32>,
+    pub acked: u64,
+    pub lost_writes: u64,
+    pub double_runs: usize,
+    pub stuck: u32,
+    /// From a power cut until the VM runs elsewhere, with the server's default lease of 90 s.
+    pub nfs_failover_s: f64,
+    pub problems: Vec<String>,
+    pub seconds: f64,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        self.lost_writes == 0 && self.double_runs == 0 && self.stuck == 0
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
@@ -41,7 +75,7 @@ pub enum Fault {
     InBackup,
 }
 
-pub(crate) struct NfsCluster {
+struct NfsCluster {
     metal: MetalLab,
     random: StdRng,
     /// The consoles of the VM, one for each boot of a host.
@@ -57,7 +91,7 @@ fn pause(time: Duration) {
 
 impl NfsCluster {
     /// Alpha and beta run VMs, and have the pool `nas`.
-    pub fn start(seed: u64) -> Result<Self> {
+    fn start(seed: u64) -> Result<Self> {
         let lab = Self {
             metal: MetalLab::boot("host13")?,
             random: StdRng::seed_from_u64(seed),
@@ -66,7 +100,7 @@ impl NfsCluster {
         };
         let (metal, guest) = (&lab.metal, guest_dir("micro")?);
         metal.upload(&ALL, &guest.join("../../package").join(PACKAGE), "plasmavmc.deb")?;
-        for file in ["kernel", "bzimage", "initrd", "cmdline"] {
+        for file in ["kernel", "initrd", "cmdline"] {
             metal.upload(&ALL, &guest.join(file), &format!("guest-{file}"))?;
         }
         wait_for_all(ALL.map(|host| lab.spawn(host, "install_package")))?;
@@ -87,17 +121,9 @@ impl NfsCluster {
     }
 
     fn spawn(&self, host: usize, script: &str) -> Result<Process> {
-        let functions = read_document("tests/src/hosts/functions.sh")? + &read_document("tests/src/shared/nfs.sh")?;
-        self.spawn_with(host, &functions, script)
-    }
-
-    fn spawn_with(&self, host: usize, functions: &str, script: &str) -> Result<Process> {
+        let functions = read_document("tests/src/hosts/functions.sh")? + &read_document("tests/src/nfs/functions.sh")?;
         eprintln!("{}# {script}", HOST_NAMES[host]);
         self.metal.spawn(host, &format!("{functions}{script}"))
-    }
-
-    pub fn run_with(&self, host: usize, functions: &str, script: &str) -> Result<String> {
-        wait_for_all([self.spawn_with(host, functions, script)])
     }
 
     fn run(&self, host: usize, script: &str) -> Result<String> {
@@ -165,7 +191,7 @@ impl NfsCluster {
     }
 
     /// Returns the seconds until the VM `db` ran on the other host.
-    pub fn cut_power(&mut self) -> Result<f64> {
+    fn cut_power(&mut self) -> Result<f64> {
         self.locate_vm()?;
         self.metal.lab[self.host].power_cut()?;
         let began = Instant::now();
@@ -257,17 +283,17 @@ impl NfsCluster {
         // Long enough to tell a revocation from its end, and short enough for the faults that wait for it.
         self.run(NAS, "configure_nas vers4=y lease-time=40 grace-time=20")?;
         self.until_settled()?;
-        let faults = if options.only_nfs.is_empty() {
+        let faults = if options.only.is_empty() {
             Fault::value_variants()
         } else {
-            &options.only_nfs
+            &options.only
         };
-        for number in 0..options.nfs_faults {
+        for number in 0..options.faults {
             let any = faults[self.random.random_range(0..faults.len())];
             let (fault, began) = (faults.get(number).copied().unwrap_or(any), Instant::now());
             eprintln!("{}: {fault:?}, with the VM on {}", number + 1, HOST_NAMES[self.host]);
             report.nfs_faults += 1;
-            *report.nfs_kinds.entry(fault).or_default() += 1;
+            *report.kinds.entry(fault).or_default() += 1;
             self.inject(fault)
                 .and_then(|()| self.until_settled())
                 .with_context(|| format!("{fault:?}"))?;
@@ -280,9 +306,10 @@ impl NfsCluster {
     }
 }
 
-pub(super) fn run(options: &Options, report: &mut Report) -> Result<()> {
+pub fn run(options: &Options) -> Result<Report> {
+    let (began, mut report) = (Instant::now(), Report::default());
     let mut lab = NfsCluster::start(options.seed)?;
-    if let Err(error) = lab.run_faults(options, report) {
+    if let Err(error) = lab.run_faults(options, &mut report) {
         report.stuck += 1;
         report.problems.push(format!("{error:#}"));
         for host in (0..NAS).filter(|host| lab.metal.is_on(*host)) {
@@ -290,7 +317,8 @@ pub(super) fn run(options: &Options, report: &mut Report) -> Result<()> {
         }
     }
     let acknowledged = lab.acknowledged();
-    report.acked += acknowledged.len() as u64;
-    report.lost_writes += (acknowledged.len() - BTreeSet::from_iter(&acknowledged).len()) as u64;
-    Ok(())
+    report.acked = acknowledged.len() as u64;
+    report.lost_writes = (acknowledged.len() - BTreeSet::from_iter(&acknowledged).len()) as u64;
+    report.seconds = began.elapsed().as_secs_f64();
+    Ok(report)
 }
