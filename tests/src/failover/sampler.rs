@@ -38,7 +38,6 @@ pub struct QemuSampler {
 struct SamplerState {
     stop: AtomicBool,
     sample_count: AtomicU64,
-    max_gap_ms: AtomicU64,
     double_runs: Mutex<Vec<DoubleRun>>,
     running_qemus: Mutex<BTreeMap<String, Vec<u32>>>,
     first_starts: Mutex<BTreeMap<String, u64>>,
@@ -91,11 +90,6 @@ impl QemuSampler {
     pub fn sample_count(&self) -> u64 {
         self.shared.sample_count.load(Ordering::Relaxed)
     }
-
-    /// The longest time between two samples: shorter events may have been missed.
-    pub fn max_gap_ms(&self) -> u64 {
-        self.shared.max_gap_ms.load(Ordering::Relaxed)
-    }
 }
 
 impl Drop for QemuSampler {
@@ -115,7 +109,6 @@ impl Drop for QemuSampler {
 fn sample_loop(shared: &SamplerState, below: &std::path::Path) {
     let began = Instant::now();
     let mut known = BTreeMap::<u32, Option<String>>::new();
-    let mut last = Instant::now();
     while !shared.stop.load(Ordering::Relaxed) {
         let mut executing = BTreeMap::<String, Vec<u32>>::new();
         for (pid, vm) in scan_qemus(&mut known, below) {
@@ -136,10 +129,7 @@ fn sample_loop(shared: &SamplerState, below: &std::path::Path) {
                 doubles.push(DoubleRun { vm, pids, after });
             }
         }
-        let took = u64::try_from(last.elapsed().as_millis()).unwrap_or(u64::MAX);
-        shared.max_gap_ms.fetch_max(took, Ordering::Relaxed);
         shared.sample_count.fetch_add(1, Ordering::Relaxed);
-        last = Instant::now();
         std::thread::sleep(INTERVAL);
     }
 }

@@ -102,11 +102,6 @@ impl Report {
     pub fn is_success(&self) -> bool {
         self.violations.is_empty() && self.cases > 0 && self.never_reached.is_empty()
     }
-
-    /// How many times a server died.
-    pub fn crash_count(&self) -> u32 {
-        self.deaths.values().flat_map(BTreeMap::values).sum()
-    }
 }
 
 /// Takes one VM after the other through its lifecycle, each time with another failpoint armed.

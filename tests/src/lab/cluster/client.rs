@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use chainfire::proto as store;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
-use plasmavmc_proto::api::environment_service_client::EnvironmentServiceClient;
 use plasmavmc_proto::api::guest_service_client::GuestServiceClient;
 use plasmavmc_proto::api::host_service_client::HostServiceClient;
 use plasmavmc_proto::api::image_service_client::ImageServiceClient;
@@ -88,10 +87,6 @@ impl Client {
 
     pub fn images(&self) -> ImageServiceClient<Channel> {
         ImageServiceClient::new(self.channel.clone())
-    }
-
-    pub fn environments(&self) -> EnvironmentServiceClient<Channel> {
-        EnvironmentServiceClient::new(self.channel.clone())
     }
 
     pub fn operations(&self) -> OperationServiceClient<Channel> {
