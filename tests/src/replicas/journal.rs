@@ -28,8 +28,6 @@ pub struct JournalSummary {
     pub boots: u32,
     /// Records that were acknowledged, and that a later boot did not find.
     pub lost: u64,
-    /// The highest record of each boot that has found less than was acknowledged.
-    pub setbacks: Vec<u64>,
     /// Writes that failed in the guest, or were acknowledged to an earlier boot after a later one had begun.
     pub faults: Vec<String>,
     /// The longest time between two writes of one boot, since it was last taken.
@@ -45,7 +43,6 @@ impl JournalSummary {
         };
         match word {
             "found" => {
-                self.setbacks.extend((number < self.newest).then_some(number));
                 self.lost += self.newest.saturating_sub(number);
                 (self.boots, self.newest, self.last_at) = (self.boots + 1, number, None);
             }
@@ -54,7 +51,7 @@ impl JournalSummary {
                 (self.acked, self.newest) = (self.acked + 1, number);
                 self.longest_pause = self.longest_pause.max(pause);
             }
-            "acked" | "failed" | "torn" => self.faults.push(format!("{line} after {}", self.newest)),
+            "acked" | "failed" => self.faults.push(format!("{line} after {}", self.newest)),
             _ => {}
         }
     }

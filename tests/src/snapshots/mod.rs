@@ -1,7 +1,4 @@
 //! Snapshots and backups, observed from outside.
-//!
-//! The micro guest (`journal-pair`) writes each numbered record to one disk and then to the other. So the content of
-//! both disks shows whether the guest has lived through it, and when.
 
 pub mod bench;
 pub mod live_restore;
@@ -10,12 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use plasmavmc_proto::api::{CreateVmRequest, Disk, HaPolicy};
 
-use crate::lab::cluster::{NamespaceCluster, micro_request, pool_disk, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
-const DISKS: [&str; 2] = ["a", "b"];
 const SCRIPT_PRELUDE: &str = r#"
 set -eo pipefail
 exec </dev/null >"$OUT/stdout" 2>"$OUT/stderr"
@@ -62,19 +57,6 @@ pub async fn run_script(cluster: &NamespaceCluster, host: usize, text: &str) -> 
         ["stdout", "stderr"].map(|name| std::fs::read_to_string(output.path().join(name)).unwrap_or_default());
     ensure!(ended.is_ok_and(|status| status.success()), "{stdout}\n{stderr}");
     Ok(stdout)
-}
-
-/// A guest that writes its journal to two disks.
-pub fn two_disk_guest(name: &str, pool: &str, copies: u32) -> Result<CreateVmRequest> {
-    let mut request = micro_request(name, "micro.do=journal-pair")?;
-    let disk = |disk: &str| Disk {
-        name: disk.to_owned(),
-        size_mb: 16,
-        ..pool_disk(pool, disk)
-    };
-    (request.disks, request.replicas) = (DISKS.map(disk).into(), copies);
-    request.set_ha(HaPolicy::Auto);
-    Ok(request)
 }
 
 /// Defines `unpack BACKUP DISK FILE` for a script: what the README in each backup says, with Debian's restic.

@@ -48,16 +48,6 @@ impl ChangeLog {
         self.changes.range(range).flat_map(|(_, changes)| changes.values())
     }
 
-    /// The changes made at one revision.
-    pub fn events_at(&self, revision: Revision) -> impl Iterator<Item = &Event> {
-        self.changes.get(&revision).into_iter().flat_map(BTreeMap::values)
-    }
-
-    /// The revisions with changes, ascending.
-    pub fn revisions(&self) -> impl Iterator<Item = Revision> {
-        self.changes.keys().copied()
-    }
-
     /// Checks that every acknowledged write reached a watch, that a client wrote every delivered change, and that all
     /// parts of a transaction have one revision.
     pub fn check_against_ops(&self, ops: &[Op], violations: &mut Vec<Violation>) {
