@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::{DiskFormat, Vm};
+use plasmavmc_proto::api::Vm;
 use serde::Serialize;
 
 use crate::failover::until_failed_over;
@@ -110,7 +110,7 @@ fn with_vm<T: Send>(
     cluster.run(async || {
         cluster.form_with_join_args(&["--witness"]).await?;
         let client = cluster.client(WITNESS)?;
-        let mut request = journal_guest("db", DiskFormat::Qcow2)?;
+        let mut request = journal_guest("db")?;
         request.disks[0].size_mb = size_gib << 10;
         request.replicas = 1;
         let vm = client.create_running(request).await?;

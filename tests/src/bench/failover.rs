@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, ExplainVmRequest, HaPolicy, Vm};
+use plasmavmc_proto::api::{CreateVmRequest, ExplainVmRequest, HaPolicy, Vm};
 use serde_json::{Value, json};
 
 use crate::failover::writers::Writers;
@@ -114,7 +114,7 @@ async fn measure_failover(
         .context("another")?;
     let name = format!("trial-{trial}-{is_leader}");
     let vm = match replicated {
-        true => create_protected_on(cluster, victim, journal_guest(&name, DiskFormat::Qcow2)?).await?,
+        true => create_protected_on(cluster, victim, journal_guest(&name)?).await?,
         false => create_leased_on(cluster, victim, ha_guest_request(&name)?).await?,
     };
     let client = cluster.client(asked)?;

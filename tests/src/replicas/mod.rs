@@ -26,9 +26,12 @@ const DISK_MB: u64 = 16;
 pub const PROTECTED_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A guest that writes its journal to a disk with two copies.
-pub fn journal_guest(name: &str, format: DiskFormat) -> Result<CreateVmRequest> {
+pub fn journal_guest(name: &str) -> Result<CreateVmRequest> {
     let mut request = workload_guest(name, "journal", "default", DISK_MB)?;
-    request.disks.iter_mut().for_each(|disk| disk.set_format(format));
+    request
+        .disks
+        .iter_mut()
+        .for_each(|disk| disk.set_format(DiskFormat::Qcow2));
     request.set_ha(HaPolicy::Auto);
     request.replicas = 2;
     Ok(request)

@@ -19,7 +19,7 @@ mod slow {
 
     use anyhow::{Result, ensure};
     use futures::future::try_join_all;
-    use plasmavmc_proto::api::{DiskFormat, problem};
+    use plasmavmc_proto::api::problem;
     use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
     use plasmavmc_tests::replicas::{journal_guest, primary_and_replica, until_protected};
     use plasmavmc_tests::snapshots::run_script;
@@ -172,7 +172,7 @@ mod slow {
         let hosts = NamespaceCluster::build_rebootable(3).and_then(NamespaceCluster::with_power_command);
         with(hosts, async |cluster| {
             let client = cluster.client(0)?;
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             let (primary, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
             let receiver = Receiver::start(cluster).await?;
 

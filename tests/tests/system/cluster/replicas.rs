@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host};
+use plasmavmc_proto::api::{CreateVmRequest, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host};
 use plasmavmc_tests::failover::{QemuSampler, signal, until_failed_over};
 use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare_vm_request, pool_disk, report_elapsed, until};
 use plasmavmc_tests::lab::hosts::HostDiskKind;
@@ -138,7 +138,7 @@ mod slow {
     #[test]
     fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
         with_a_witness(async |cluster, client| {
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             let journal = Journal::follow(cluster, &id);
             let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
             let (owner, replica) = primary_and_replica(cluster, &first)?;
@@ -183,7 +183,7 @@ mod slow {
     #[test]
     fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
         with_a_witness(async |cluster, client| {
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             Journal::follow(cluster, &id).until_more_writes().await?;
             for after_ms in (0..400).step_by(20) {
                 let (_, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
@@ -216,7 +216,7 @@ mod slow {
     #[test]
     fn a_vm_that_may_not_run_on_its_replica_comes_back_after_a_power_cut_and_after_a_lost_disk() {
         with_a_witness(async |cluster, client| {
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             let journal = Journal::follow(cluster, &id);
             let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
             let (owner, replica) = primary_and_replica(cluster, &first)?;
@@ -247,7 +247,7 @@ mod slow {
     #[test]
     fn a_replica_that_cannot_be_opened_does_not_trap_the_vm_and_is_rebuilt() {
         with_a_witness(async |cluster, client| {
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             let journal = Journal::follow(cluster, &id);
             let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
             let (owner, replica) = primary_and_replica(cluster, &first)?;
@@ -279,7 +279,7 @@ mod slow {
     #[test]
     fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {
         with_three(&[], async |cluster, client| {
-            let mut request = journal_guest("db", DiskFormat::Qcow2)?;
+            let mut request = journal_guest("db")?;
             request.set_ha(HaPolicy::On);
             request.replicas = 0;
             // It is refused until the server knows of three voters, and of the room in their pools.
@@ -477,7 +477,7 @@ mod slow {
     fn a_guest_goes_on_while_the_disk_of_its_replica_hangs() {
         with(NamespaceCluster::build_with_volatile_pools(3), async |cluster| {
             let client = cluster.client(0)?;
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             let journal = Journal::follow(cluster, &id);
             let (_, replica) = primary_and_replica(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
             journal.until_more_writes().await?;
@@ -499,7 +499,7 @@ mod slow {
         let outcome = cluster.run(async || {
             cluster.form_with_join_args(&["--witness"]).await?;
             let client = cluster.client(WITNESS)?;
-            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journal_guest("db")?).await?.id;
             let journal = Journal::follow(&cluster, &id);
             let before = nothing_is_lost(&cluster, &client, &id, &journal).await?;
             let replica = &cluster.lab()[primary_and_replica(&cluster, &before)?.1];

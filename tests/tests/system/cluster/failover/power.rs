@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures::future::{select_all, try_join_all};
-use plasmavmc_proto::api::DiskFormat;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_tests::failover::{create_leased_on, ha_vm_request};
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
@@ -62,11 +61,7 @@ mod slow {
     #[test]
     fn all_hosts_reboot_in_turn_and_the_vm_returns_without_a_restart() {
         with(three_hosts(), async |cluster| {
-            let id = cluster
-                .client(0)?
-                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
-                .await?
-                .id;
+            let id = cluster.client(0)?.create_running(journal_guest("db")?).await?.id;
             let before = until_protected(&cluster.client(0)?, &id).await?;
             run_script(
                 cluster,
@@ -93,11 +88,7 @@ mod slow {
     #[test]
     fn guests_keep_running_when_a_shutdown_ends_the_quorum() {
         with(three_hosts(), async |cluster| {
-            let id = cluster
-                .client(0)?
-                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
-                .await?
-                .id;
+            let id = cluster.client(0)?.create_running(journal_guest("db")?).await?.id;
             let journal = Journal::follow(cluster, &id);
             let (last, replica) = primary_and_replica(cluster, &until_protected(&cluster.client(0)?, &id).await?)?;
             let (third, client) = (3 - last - replica, cluster.client(last)?);
@@ -151,11 +142,7 @@ mod slow {
     #[test]
     fn a_vm_starts_from_its_replica_if_its_host_misses_the_cold_start() {
         with(three_hosts(), async |cluster| {
-            let id = cluster
-                .client(0)?
-                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
-                .await?
-                .id;
+            let id = cluster.client(0)?.create_running(journal_guest("db")?).await?.id;
             let (primary, replica) = primary_and_replica(cluster, &until_protected(&cluster.client(0)?, &id).await?)?;
             let third = 3 - primary - replica;
             run_script(
@@ -191,11 +178,7 @@ mod slow {
     #[test]
     fn a_vm_stays_on_a_host_that_boots_last_unless_its_disks_are_missing() {
         with(three_hosts(), async |cluster| {
-            let id = cluster
-                .client(0)?
-                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
-                .await?
-                .id;
+            let id = cluster.client(0)?.create_running(journal_guest("db")?).await?.id;
             let (primary, replica) = primary_and_replica(cluster, &until_protected(&cluster.client(0)?, &id).await?)?;
             for has_disks in [true, false] {
                 let epoch = format!("plasmavmc host get {} | grep ^epoch", cluster.host_name(replica));
