@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use parking_lot::Mutex;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use crate::lab::cluster::{Client, LoopbackCluster, Node};
+use crate::lab::cluster::{Client, LoopbackCluster, Node, is_outcome_unknown};
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -82,12 +82,4 @@ impl<'a> RetryingClient<'a> {
         self.cluster.restart_node(self.node, &[])?;
         Ok(())
     }
-}
-
-/// Errors that do not show whether the call was executed.
-fn is_outcome_unknown(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
-    )
 }

@@ -366,3 +366,11 @@ pub fn code_and_reason(status: &Status) -> (Code, String) {
     let reason = status.get_details_error_info().map(|info| info.reason);
     (status.code(), reason.unwrap_or_default())
 }
+
+/// Errors that do not show whether the call was executed.
+pub fn is_outcome_unknown(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
+    )
+}

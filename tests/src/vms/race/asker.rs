@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::history::CallRecord;
 use crate::lab::cluster::client::is_finished;
-use crate::lab::cluster::{Client, code_and_reason, until};
+use crate::lab::cluster::{Client, code_and_reason, is_outcome_unknown, until};
 
 /// Long enough for elections and slow machines.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -193,12 +193,4 @@ impl RaceClient {
     pub fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
-}
-
-/// Errors that do not show whether the call was executed.
-fn is_outcome_unknown(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
-    )
 }
