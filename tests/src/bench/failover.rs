@@ -14,7 +14,6 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CreateVmRequest, ExplainVmRequest, HaPolicy, Vm};
 use serde_json::{Value, json};
 
-use crate::failover::writers::Writers;
 use crate::failover::{QemuSampler, create_leased_on, ha_vm_request, leader, until_failed_over};
 use crate::lab::cluster::{Client, NamespaceCluster, micro_request, until};
 use crate::replicas::{journal_guest, until_protected};
@@ -33,9 +32,6 @@ pub struct Options {
     /// Three failures of each kind, and at most ten VMs
     #[arg(long)]
     pub quick: bool,
-    /// Number of clients that constantly change large VMs, as fast as they can
-    #[arg(long, default_value_t = 0)]
-    pub writers: usize,
     /// The guests have a disk with two copies, and write to it
     #[arg(long)]
     pub replicated: bool,
@@ -62,7 +58,6 @@ pub fn run(options: &Options) -> Result<Figures> {
     let sampler = QemuSampler::start(cluster.lab().directory());
     let figures = cluster.run(async || {
         cluster.form().await?;
-        let writers = Writers::start(&cluster, options.writers).await?;
         let mut followers = Vec::new();
         let mut leaders = Vec::new();
         for trial in 0..trials {
@@ -85,8 +80,6 @@ pub fn run(options: &Options) -> Result<Figures> {
             figures.insert("many_vms", json!(many));
             figures.insert("many_vms_s", json!(rounded(took)));
         }
-        figures.insert("writers", json!(options.writers));
-        figures.insert("written", json!(writers.acked_writes()));
         Ok(figures)
     })?;
     let doubles = sampler.double_runs();

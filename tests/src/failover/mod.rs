@@ -8,7 +8,6 @@ mod ledger;
 mod running;
 mod sampler;
 mod watched;
-pub mod writers;
 
 use std::time::{Duration, Instant};
 
