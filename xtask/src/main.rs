@@ -89,7 +89,7 @@ enum Command {
     )]
     Test {
         /// Run only the tests whose names contain one of these, also slow ones and those of `extras`. Examples:
-        /// agent_gate, cluster::failover, cluster/failover.rs
+        /// agent_gate, cluster::failover, cluster/guests/agent_gate.rs
         #[arg(value_name = "NAME")]
         names: Vec<String>,
     },
