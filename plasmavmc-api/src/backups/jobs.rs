@@ -32,7 +32,13 @@ pub async fn submit(
                 vm,
                 work: DiskTask::Move { disks, pool },
                 ..
-            } => backend.scope.charge_move_quota(view, *vm, disks, pool, write)?,
+            } => {
+                let write = backend.scope.charge_move_quota(view, *vm, disks, pool, write)?;
+                // Refuses now what the host would refuse in its first step.
+                let (found, voters) = (VmDisks::for_vm(view, *vm)?, *backend.voters.borrow());
+                found.moved_spec(&found.admit_move(id, disks, pool)?, voters)?;
+                write
+            }
             _ => write,
         };
         let write = vm.into_iter().fold(write, |write, vm| key.record(write, vm, Some(id)));

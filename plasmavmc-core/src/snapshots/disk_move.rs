@@ -99,6 +99,19 @@ impl VmDisks<'_> {
     /// The record of a move that may begin. Without names, all disks move.
     pub fn admit_move(&self, job: OperationId, names: &[ShortName], pool: &PoolName) -> Result<DiskMove, Rejection> {
         let mut sources = self.disks();
+        let has_to_move = |disk: &Disk| {
+            (names.is_empty() || names.contains(&disk.name)) && disk.location != moved_disk(disk, pool).location
+        };
+        // It would stay behind: a start can create it in its old pool at any time during the copy.
+        let is_missing = |disk: &&Disk| has_to_move(disk) && !sources.contains(disk);
+        if let Some(disk) = self.record.value.spec().writable_disks().find(is_missing) {
+            let remedy = if self.is_off() {
+                "Start the VM once, or remove that disk"
+            } else {
+                "Try again in a moment, or restart the VM"
+            };
+            return Err(self.cannot_move(format!("disk {} has not been created yet. {remedy}", disk.name)));
+        }
         if let Some(name) = names.iter().find(|name| sources.iter().all(|disk| disk.name != **name)) {
             let known: Vec<_> = sources.iter().map(|disk| disk.name.as_str()).collect();
             return Err(self.cannot_move(format!(
@@ -106,9 +119,7 @@ impl VmDisks<'_> {
                 known.join(", ")
             )));
         }
-        sources.retain(|disk| {
-            (names.is_empty() || names.contains(&disk.name)) && disk.location != moved_disk(disk, pool).location
-        });
+        sources.retain(has_to_move);
         let record = DiskMove {
             job,
             sources,
@@ -281,5 +292,40 @@ impl VmDisks<'_> {
                 status.map_err(|invalid| self.cannot_move(invalid))?,
             ))
             .put(next.map_err(|invalid| self.cannot_move(invalid))?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::ObservedState;
+
+    use super::*;
+    use crate::samples::{Cluster, operation_id, vm_id};
+    use crate::snapshots::tests::{disk, name};
+
+    #[test]
+    fn a_move_that_would_leave_a_disk_behind_because_it_is_not_created_yet_is_refused() {
+        let fast = PoolName::new("fast").unwrap();
+        let admit = |extra: Disk, names: &[ShortName]| {
+            let cluster = Cluster::default()
+                .with_host(1, |fields| fields.facts.pools = vec![fast.clone()])
+                .with_custom_vm(1, |fields| fields.disks = vec![disk("root"), extra])
+                .with_power_off(1)
+                .with_placement(1, 1)
+                .with_vm_status(1, |fields| {
+                    fields.state = ObservedState::Stopped;
+                    fields.volumes = [disk("root").own_volume().unwrap()].into();
+                });
+            let disks = VmDisks::for_vm(&cluster.view, vm_id(1)).unwrap();
+            disks.admit_move(operation_id(1), names, &fast)
+        };
+        for names in [vec![], vec![name("extra")]] {
+            let message = admit(disk("extra"), &names).unwrap_err().message;
+            let expected = "disk extra has not been created yet. Start the VM once";
+            assert!(message.contains(expected), "{message}");
+        }
+        assert_eq!(admit(disk("extra"), &[name("root")]).unwrap().sources, [disk("root")]);
+        let in_fast = moved_disk(&disk("extra"), &fast);
+        assert_eq!(admit(in_fast, &[]).unwrap().sources, [disk("root")]);
     }
 }
