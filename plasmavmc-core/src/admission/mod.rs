@@ -197,15 +197,19 @@ impl AdmissionControl<'_> {
         // Before `apply` would offer to recreate the VM for it.
         disks::check_same_pool(visible, id, &spec)?;
         // A VM that needs new disks is refused for that, or recreated.
-        let not_now =
-            record::check_disk_change(visible, id, &spec).filter(|_| check_existing_disks(visible, id, &spec).is_ok());
+        let keeps_disks = check_existing_disks(visible, id, &spec).is_ok();
+        let unsupported = record::check_disk_change(visible, id, &spec).filter(|_| keeps_disks);
         let first = self
             .unsatisfiable_fields(visible, &spec, Some(old))
-            .chain(not_now.map(|problem| ("disks".to_owned(), problem)))
+            .chain(unsupported.map(|problem| ("disks".to_owned(), problem)))
             .next();
-        first.map_or(Ok(spec), |(field, problem)| {
-            Err(AdmissionError::Field { field, problem })
-        })
+        if let Some((field, problem)) = first {
+            return Err(AdmissionError::Field { field, problem });
+        }
+        if keeps_disks {
+            record::check_no_leftover_replica(visible, id, &spec)?;
+        }
+        Ok(spec)
     }
 
     pub(crate) fn authorize(&self, spec: &VmSpec, old: Option<&VmSpec>) -> Result<(), AdmissionError> {
@@ -318,8 +322,31 @@ pub fn check_generation(record: &VmRecord, expected: u64) -> Result<(), Admissio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples::{Cluster, vm_id};
-    use crate::snapshots::tests::disk;
+    use crate::samples::{Cluster, host_id, vm_id};
+    use crate::snapshots::tests::{disk, with_disk};
+
+    #[test]
+    fn a_disk_change_that_waits_for_the_removal_of_a_replica_is_not_invalid() {
+        let mut view = with_disk(Cluster::with_hosts(2), 1, 1).view;
+        let current = view.vm_record(vm_id(1)).unwrap().clone();
+        let added = current.spec().edit(|fields| fields.disks.push(disk("data"))).unwrap();
+        let admission = AdmissionControl {
+            scope: &Scope::All,
+            role: Role::Admin,
+            voters: 3,
+        };
+        admission.admit_update(&view, &view, &current, &added).unwrap();
+
+        let boot = view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
+        let (_, write) = record::create(&view, vm_id(1), host_id(1), boot, true).unwrap();
+        assert!(write.apply_to(&mut view, 900));
+        let refused = admission.admit_update(&view, &view, &current, &added);
+        let Err(AdmissionError::Rejected(refusal)) = &refused else {
+            panic!("{refused:?}");
+        };
+        assert_eq!((refusal.code, refusal.reason), (Code::Aborted, "DISKS_BUSY"));
+        admission.admit_update(&view, &view, &current, current.spec()).unwrap();
+    }
 
     #[test]
     fn a_vm_gets_no_more_replicas_than_it_may_have_hosts() {

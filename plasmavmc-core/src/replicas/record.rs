@@ -9,10 +9,12 @@ use plasmavmc_types::{
 };
 
 use super::ReplicaSet;
+use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::devices::{DeviceChange, SpecDiff};
+use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::visible::is_idle;
 
 /// The first record of a VM on this host, and the id of its only replica. `live`: its QEMU is running; otherwise it is
@@ -238,7 +240,7 @@ pub fn disk_to_grow<'a>(runs: &VmSpec, desired: &'a VmSpec) -> Option<&'a Disk> 
     desired.writable_disks().find(is_larger)
 }
 
-/// Why the VM's disks cannot change to this specification now.
+/// Why the VM's replicas could not follow a change of its disks to this specification.
 pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
     let known = view.vms.get(&vm)?;
     let old = known.record.as_ref()?.value.spec();
@@ -246,24 +248,32 @@ pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<S
         return None;
     }
     let name = &old.name;
-    if let Some(status) = known.status.as_ref().filter(|_| old.is_replicated()) {
-        let what = unsupported_disk_change(&created_spec(known)?, new, &status.value.volumes)?;
-        return Some(format!(
-            "are replicated: to {what}, set the replicas of VM {name} to 1, make this change, then set them to 2 again. \
-             The VM keeps running"
-        ));
-    }
-    let known = ReplicaSet::for_vm(view, vm)?;
-    let others = known
-        .replicas
-        .value
-        .replicas
-        .keys()
-        .filter(|host| **host != known.primary());
-    let waits_for = view.host_name(others.copied().next().unwrap_or(known.primary()));
+    let status = known.status.as_ref().filter(|_| old.is_replicated())?;
+    let what = unsupported_disk_change(&created_spec(known)?, new, &status.value.volumes)?;
     Some(format!(
-        "cannot change until host {waits_for} has removed the replica: try again in a moment, or when this host is back"
+        "are replicated: to {what}, set the replicas of VM {name} to 1, make this change, then set them to 2 again. \
+         The VM keeps running"
     ))
+}
+
+/// Refuses to change the disks of a VM while it has a replica that is about to be removed, as after a migration.
+pub fn check_no_leftover_replica(view: &ClusterView, vm: VmId, new: &VmSpec) -> Result<(), Rejection> {
+    let Some((set, record)) = ReplicaSet::for_vm(view, vm).zip(view.vm_record(vm)) else {
+        return Ok(());
+    };
+    let old = record.spec();
+    let has_status = view.vms.get(&vm).is_some_and(|known| known.status.is_some());
+    if have_same_files(old, new) || (old.is_replicated() && has_status) {
+        return Ok(());
+    }
+    let mut hosts = set.replicas.value.replicas.keys().copied();
+    let waits_for = view.host_name(hosts.find(|host| *host != set.primary()).unwrap_or(set.primary()));
+    let message = format!(
+        "the disks of VM {} cannot change until host {waits_for} has removed the replica: try again in a moment, or \
+         when this host is back",
+        old.name
+    );
+    Err(rejection(Code::Aborted, "DISKS_BUSY", message))
 }
 
 /// A replica can follow if disks are removed, or empty ones are added.
