@@ -144,7 +144,8 @@ impl LayerChain {
             inode: self.run_volume_io(Path::metadata).await?.ino(),
         };
         let graph = query_block_graph(&self.qmp).await?;
-        let written = graph.child(&disk_node(&self.disk.name), "file").unwrap_or_default();
+        let chain = graph.backing_chain(&disk_node(&self.disk.name));
+        let written = chain.first().copied().unwrap_or_default();
         if written != self.node_name(&overlay) {
             commit_seals(&self.qmp, vec![self.open_overlay(written, &overlay).await?]).await?;
         }
@@ -362,8 +363,8 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bo
 pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), LayerError> {
     await_merge(qmp, disk, || true).await?;
     let prefix = layer_prefix(disk);
-    // Each round frees the nodes below.
-    for _ in 0..2 * MAX_LAYERS + 1 {
+    // Each round frees the nodes below. A merge adds one to those of the layers, and a mirror three.
+    for _ in 0..2 * MAX_LAYERS + 4 {
         let graph = query_block_graph(qmp).await?;
         let Some(unused) = graph.roots().find(|node| node.starts_with(&prefix)) else {
             break;

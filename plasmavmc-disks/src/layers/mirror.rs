@@ -50,7 +50,7 @@ impl DiskManager {
         if self.has_abandoned_mirror(vm) {
             let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
             for disk in own_disks(&spec) {
-                let (qmp, disk) = (qmp.clone(), disk.name.clone());
+                let (qmp, disk) = (qmp.clone(), disk.clone());
                 DiskMirror { qmp, disk }.close().await?;
             }
             machine.set_mirroring(false)?;
@@ -160,7 +160,7 @@ impl DiskMover<'_> {
         let (qmp, _) = machine.borrow_monitor().await?;
         Ok(DiskMirror {
             qmp,
-            disk: target.disk.name.clone(),
+            disk: target.disk.clone(),
         })
     }
 

@@ -264,4 +264,4 @@ fn blockdev_del_command(node: &str) -> (&'static str, Value) {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -24,6 +24,9 @@ mod replica;
 mod sync;
 mod watch;
 
+#[cfg(test)]
+pub(crate) use change::tests::start_qemu_without_disks;
+
 use crate::qmp::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -13,7 +13,7 @@ use super::*;
 
 const SIZE_BYTES: u64 = 1 << 20;
 
-struct ReplicationTestQemu {
+pub(crate) struct ReplicationTestQemu {
     child: Child,
     directory: TempDir,
 }
@@ -54,6 +54,12 @@ async fn start(disk: &Disk) -> (ReplicationTestQemu, Replication) {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+pub(crate) async fn start_qemu_without_disks() -> (ReplicationTestQemu, Qmp) {
+    let location = DiskLocation::File { path: "/disk".into() };
+    let (qemu, copies) = start(&Disk::new(ShortName::new("unused").unwrap(), location, 1)).await;
+    (qemu, copies.qmp.clone())
 }
 
 #[tokio::test]

@@ -119,6 +119,9 @@ snapshots_and_backups() {
 
 moves() {
     add_ceph_pool fast; import_image
+    # Without a replica, only the move itself can make QEMU copy more than the newest layer.
+    create alone --image base --size 64M --replicas 1; plasmavmc vm move-disk alone fast; VM=alone has base 9
+    plasmavmc vm delete alone --force --yes
     create db --image base --size 64M
     soon says '^replicas +protected' plasmavmc vm get db
     local boot=$(guest db 'micro boot-id') pool

@@ -335,8 +335,7 @@ fn the_mirror_of_a_disk_move_does_not_end_by_itself_when_its_target_fails() {
         let (qmp, _) = machine.borrow_monitor().await?;
         qmp.execute_raw("blockdev-add", failing_node("target", SIZE_MB << 20), SOON)
             .await?;
-        let (job_qmp, disk) = (qmp.clone(), disk.name);
-        let mirror = DiskMirror { qmp: job_qmp, disk };
+        let mirror = DiskMirror { qmp: qmp.clone(), disk };
         // The second round shows that the first has left nothing behind.
         for _ in 0..2 {
             mirror.start("target").await?;
