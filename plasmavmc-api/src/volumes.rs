@@ -3,10 +3,12 @@
 //! Must never: delete a volume that a VM references.
 
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
@@ -24,6 +26,8 @@ use crate::{Api, Member, find_optional_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a host may take to remove an image of Ceph, which takes many commands. Less than a client waits.
+const CEPH_DELETE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The server of a host.
 #[derive(Debug)]
@@ -142,13 +146,48 @@ async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), Api
         check_unused(view, &request)?;
         host_endpoints(view, "")
     })?;
-    let answers = peers.iter().map(|peer| {
+    let caretaker = backend.read_view(|view| ceph_caretaker(view, &request.pool));
+    let ask = |address: Address, limit: Duration| {
         let request = request.clone();
-        let ask = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
-        call(&member.tls.client_config, &peer.address, RESPONSE_TIMEOUT, ask)
-    });
+        let send = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
+        async move { call(&member.tls.client_config, &address, limit, send).await }
+    };
+    delete_on_hosts(&request, peers, caretaker, ask).await
+}
+
+/// The name of the host that looks after a pool, if that is a Ceph pool.
+fn ceph_caretaker(view: &ClusterView, pool: &str) -> Option<String> {
+    let pool = PoolName::new(pool).ok().filter(|pool| view.is_ceph_pool(pool))?;
+    let (_, host, _) = vm_host_addresses(view).find(|(id, ..)| is_caretaker(view, &pool, *id))?;
+    Some(host.to_string())
+}
+
+/// The caretaker deletes alone: to other hosts, an image that is being removed looks open in a program.
+async fn delete_on_hosts<F>(
+    request: &DeleteVolumeRequest,
+    mut peers: Vec<HostEndpoint>,
+    caretaker: Option<String>,
+    ask: impl Fn(Address, Duration) -> F,
+) -> Result<(), ApiError>
+where
+    F: Future<Output = Result<DeleteVolumeResponse, Status>>,
+{
+    let mut decided = None;
+    if let Some(index) = peers.iter().position(|peer| caretaker.as_ref() == Some(&peer.host)) {
+        let peer = peers.remove(index);
+        let answer = ask(peer.address.clone(), CEPH_DELETE_TIMEOUT).await;
+        if answer.as_ref().is_err_and(|status| status.code() != Code::NotFound) {
+            return merge_delete_results(request, once((peer, answer)));
+        }
+        decided = Some((peer, answer));
+    }
+    // The others are asked even so, because the host of the VM must learn that the volume is gone.
+    let answers = peers.iter().map(|peer| ask(peer.address.clone(), RESPONSE_TIMEOUT));
     let answers = join_all(answers).await;
-    merge_delete_results(&request, peers.into_iter().zip(answers))
+    match decided {
+        Some(decided) => merge_delete_results(request, once(decided)),
+        None => merge_delete_results(request, peers.into_iter().zip(answers)),
+    }
 }
 
 /// The deletion succeeds if at least one host had the volume.
@@ -327,6 +366,31 @@ mod tests {
         let unsure = (Code::FailedPrecondition, "might exist on others (host h1: it is off)");
         check(vec![absent(), silent()], Some(unsure));
         check(vec![used()], Some((Code::FailedPrecondition, "a QEMU has it open")));
+    }
+
+    #[tokio::test]
+    async fn one_host_deletes_an_image_of_ceph_and_only_then_the_others_are_told() {
+        for (code, expected) in [
+            (Code::Ok, &["h2:1", "h1:1"][..]),
+            (Code::FailedPrecondition, &["h2:1"][..]),
+        ] {
+            let peer = |host: &str| HostEndpoint {
+                host: host.to_owned(),
+                address: format!("{host}:1").parse().unwrap(),
+            };
+            let asked = std::cell::RefCell::new(Vec::new());
+            let ask = |address: Address, _: Duration| {
+                asked.borrow_mut().push(address.as_str().to_owned());
+                std::future::ready(match (address.as_str(), code) {
+                    ("h2:1", Code::Ok) => Ok(DeleteVolumeResponse {}),
+                    _ => Err(Status::failed_precondition("it is open")),
+                })
+            };
+            let (request, peers) = (DeleteVolumeRequest::default(), vec![peer("h1"), peer("h2")]);
+            let deleted = delete_on_hosts(&request, peers, Some("h2".to_owned()), ask).await;
+            assert_eq!(deleted.is_ok(), code == Code::Ok);
+            assert_eq!(asked.into_inner(), expected);
+        }
     }
 
     #[test]

@@ -51,7 +51,10 @@ async fn delete(context: &Context, volumes: Vec<(String, String)>, yes: bool) ->
     for (pool, name) in volumes {
         let volume = format!("{pool}/{name}");
         let request = DeleteVolumeRequest { pool, name };
-        context.call(&format!("delete volume {volume}"), request).await?;
+        context
+            .client
+            .call_slow(&format!("delete volume {volume}"), request)
+            .await?;
         context.print_note(&format!("deleted volume {volume}"));
     }
     Ok(())

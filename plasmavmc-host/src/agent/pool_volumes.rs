@@ -85,11 +85,13 @@ impl PoolVolumes {
         let path = location.directory.join(volume.file_name(vm));
         let driver = self.drivers.for_pool(&volume.pool)?;
         self.run_in_pool(location, async {
-            let exists = driver.exists(&path).await?;
-            if exists {
+            if driver.exists(&path).await? {
                 driver.check_unused(&path).await?;
+                return Ok(true);
             }
-            Ok(exists)
+            // An image of Ceph whose removal was interrupted cannot be opened, but is still listed and takes space.
+            let is_same = |other: &VolumeInfo| other.vm == vm && other.volume == *volume;
+            Ok(self.drivers.pools.ceph(&volume.pool).is_some() && driver.list_quickly().await?.iter().any(is_same))
         })
         .await
     }

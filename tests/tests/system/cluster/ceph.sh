@@ -87,6 +87,10 @@ images_and_space() {
     plasmavmc vm delete installer --force
     plasmavmc vm delete copy --force --keep-disks
     soon plasmavmc volume delete fast/$(rbd ls vms | grep '^copy') --yes
+    # An interrupted removal leaves an image that is listed, but cannot be opened.
+    local half=half.$(</proc/sys/kernel/random/uuid); rbd create vms/$half --size 8M
+    rados -p vms rm rbd_header.$(rbd info vms/$half | awk '$1 == "id:" { print $2 }')
+    plasmavmc volume delete fast/$half --yes
 
     plasmavmc vm delete db --force --keep-disks
     create heir $(plasmavmc volume list --output json | grep -oP '"\K--disk [^"]*' | head -1)
