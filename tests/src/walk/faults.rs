@@ -121,7 +121,7 @@ pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
         director.had_blackout.store(false, Ordering::Relaxed);
         *director.rebooted.lock() = None;
         director.storm(&mut random);
-                if let Err(error) = (0..MEMBERS).try_for_each(|host| director.server(host).map(drop)) {
+        if let Err(error) = (0..MEMBERS).try_for_each(|host| director.server(host).map(drop)) {
             walk.give_up(&format!("{error:#}"));
         }
         walk.record.note("", "", "all faults have ended");

@@ -156,7 +156,7 @@ pub struct Observation<'a> {
     pub status: &'a ClusterStatus,
     /// What its user has asked for, if that is known.
     pub power_on: Option<bool>,
-        pub may_be_paused: bool,
+    pub may_be_paused: bool,
     pub has_data: bool,
 
     /// The disks that its guest has just written to; none if it is silent.
@@ -204,7 +204,7 @@ impl Observation<'_> {
     fn check_replicas(&self) -> Result<(), String> {
         let wanted = self.vm.spec.as_ref().map_or(0, |spec| spec.replicas as usize);
         let replication = self.vm.replication.clone().unwrap_or_default();
-                // Disks are created at the first start.
+        // Disks are created at the first start.
         let has_disks = has_local_disks(self.vm) && (self.vm.power_on || self.has_data);
         if wanted < 2 || !has_disks || replication.in_sync.len() >= wanted {
             return Ok(());

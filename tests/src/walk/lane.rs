@@ -360,7 +360,7 @@ impl<'a> Lane<'a> {
                 all: &all.unwrap_or_default(),
                 status: &status,
                 power_on: self.subject.power_on,
-                                may_be_paused: self.subject.may_be_paused,
+                may_be_paused: self.subject.may_be_paused,
                 has_data: ledger.has_data(),
 
                 written: (ledger.acked > acked).then_some(&ledger.written),

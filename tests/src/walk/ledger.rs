@@ -177,7 +177,7 @@ impl Ledger {
         self.contents.0.insert(name.to_owned(), [Stamp::default()].into());
     }
 
-        /// Whether a guest may have written to a disk.
+    /// Whether a guest may have written to a disk.
     pub fn has_data(&self) -> bool {
         self.contents.0.values().flatten().any(|it| *it != Stamp::default())
     }
