@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::{ChildInfo, ChildKey, DeathSignal, Lease, OutputTarget, SpawnRequest};
+use plasmavmc_guard::wire::{ChildInfo, ChildKey, DeathSignal, GuardRefusal, Lease, OutputTarget, SpawnRequest};
 use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
@@ -199,9 +199,13 @@ async fn connect_new_process(
     let process = match host.guard_client.watch_process(&supervised).await {
         Ok(process) => process,
         Err(error) => {
-            // Either the process ended so early that there is nothing to watch, or the guard has a problem.
+            let output = log_tail(&directory.path());
             abort_start(host, directory, supervised.key, None).await;
-            return Err(error.into());
+            return Err(match error.refusal() {
+                // It ended so early that there is nothing to watch.
+                Some(GuardRefusal::Unknown { .. }) => MachineError::ExitedAtStart { output },
+                _ => error.into(),
+            });
         }
     };
     let connected = tokio::select! {

@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use plasmavmc_guard::wire::socket::{ReceiveOutcome, SOCKET_NAME, receive};
-use plasmavmc_guard::wire::{ChildKey, ExitReason};
+use plasmavmc_guard::wire::socket::{ReceiveOutcome, SOCKET_NAME, receive, send};
+use plasmavmc_guard::wire::{
+    ChildInfo, ChildKey, ChildPhase, ExitReason, GuardRefusal, GuardRequest, GuardResponse, ToClient, ToGuard, decode,
+    encode,
+};
 use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares, VmResources};
 use plasmavmc_kvm::guard_client::{GuardClient, GuardClientError};
 use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, launch};
@@ -40,6 +43,12 @@ fn listen(directory: &Path) -> OwnedFd {
     rustix::net::bind(&socket, &SocketAddrUnix::new(address).unwrap()).unwrap();
     rustix::net::listen(&socket, 8).unwrap();
     socket
+}
+
+fn next_packet(client: &OwnedFd) -> ReceiveOutcome {
+    let mut polled = [rustix::event::PollFd::new(client, rustix::event::PollFlags::IN)];
+    rustix::event::poll(&mut polled, None).unwrap();
+    receive(client).unwrap()
 }
 
 #[tokio::test]
@@ -111,9 +120,7 @@ async fn a_start_that_reached_a_guard_is_not_called_undone_when_the_guard_is_gon
     let guard = std::thread::Builder::new()
         .spawn(move || {
             let client = rustix::net::accept(&guard).unwrap();
-            let mut polled = [rustix::event::PollFd::new(&client, rustix::event::PollFlags::IN)];
-            rustix::event::poll(&mut polled, None).unwrap();
-            let ReceiveOutcome::Packet { descriptors, .. } = receive(&client).unwrap() else {
+            let ReceiveOutcome::Packet { descriptors, .. } = next_packet(&client) else {
                 panic!("no order");
             };
             std::fs::remove_file(socket).unwrap();
@@ -142,4 +149,43 @@ async fn a_start_that_reached_no_guard_leaves_nothing() {
     let error = launch(&host, plan).await.unwrap_err();
     assert!(error.to_string().contains("no guard"), "{error}");
     assert!(!runtime.exists());
+}
+
+#[tokio::test]
+async fn a_qemu_that_exits_before_it_is_watched_still_says_why() {
+    let directory = tempfile::tempdir().unwrap();
+    let host = host(directory.path()).await;
+    let plan = plan(&host);
+    let log = host.vms.join(plan.id.to_string()).join(plasmavmc_kvm::file::QEMU_LOG);
+    let key = ChildKey {
+        vm: plan.id,
+        attempt: plan.attempt,
+    };
+    let guard = listen(directory.path());
+    let serve = move || {
+        let client = rustix::net::accept(&guard).unwrap();
+        while let ReceiveOutcome::Packet { bytes, .. } = next_packet(&client) {
+            let ToGuard { number, order } = decode(&bytes).unwrap();
+            let answer = if matches!(order, GuardRequest::Spawn(_)) {
+                std::fs::write(&log, "no such CPU").unwrap();
+                GuardResponse::Held(ChildInfo {
+                    key,
+                    pid: i32::MAX,
+                    start_ticks: 0,
+                    phase: ChildPhase::Running,
+                    notes: Vec::new(),
+                    lease: None,
+                })
+            } else {
+                GuardResponse::Refused(GuardRefusal::Unknown { key, instead: None })
+            };
+            send(&client, &encode(&ToClient::Answer { to: number, answer }).unwrap(), &[]).unwrap();
+        }
+    };
+    std::thread::Builder::new().spawn(serve).unwrap();
+    let error = launch(&host, plan).await.unwrap_err();
+    assert!(
+        matches!(&error, MachineError::ExitedAtStart { output } if output == "no such CPU"),
+        "{error:?}"
+    );
 }
