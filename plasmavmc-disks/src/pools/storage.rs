@@ -131,13 +131,21 @@ impl StorageMonitor {
 
     /// The total and free space of a location, if it exists.
     pub async fn space(&self, location: &StorageLocation) -> Result<Option<FilesystemSpace>, StorageUnresponsive> {
+        let mut remote = self.remote.subscribe();
+        let settled = remote.wait_for(|all| all.get(&location.directory) != Some(&RemoteStatus::Connecting));
+        let _ = timeout_at(Instant::now() + PROBE_TIMEOUT, settled).await.map(drop);
+        self.space_if_connected(location).await
+    }
+
+    /// The same, but it does not wait for the first connection to a storage server.
+    pub async fn space_if_connected(
+        &self,
+        location: &StorageLocation,
+    ) -> Result<Option<FilesystemSpace>, StorageUnresponsive> {
         let silence = |problem| StorageUnresponsive {
             name: location.name.clone(),
             problem,
         };
-        let mut remote = self.remote.subscribe();
-        let settled = remote.wait_for(|all| all.get(&location.directory) != Some(&RemoteStatus::Connecting));
-        let _ = timeout_at(Instant::now() + PROBE_TIMEOUT, settled).await.map(drop);
         match self.remote_status(&location.directory) {
             Some(RemoteStatus::Failed(why)) => return Err(silence(format!("is unavailable: {why}"))),
             Some(RemoteStatus::Connecting) => return Err(silence("is unavailable: still connecting".to_owned())),
@@ -216,6 +224,13 @@ impl StorageMonitor {
             Err(Errno::NOENT)
         });
         hangs
+    }
+
+    /// Makes the first connection to the storage server of a directory take for ever.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn simulate_connecting(&self, directory: &Path) {
+        self.remote
+            .send_modify(|all| drop(all.insert(directory.to_owned(), RemoteStatus::Connecting)));
     }
 
     fn probe(&self, directory: &Path) -> StorageProbe {

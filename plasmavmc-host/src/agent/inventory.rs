@@ -136,8 +136,11 @@ impl InventoryCollector {
         // Hanging storage delays this only once, however many checks follow.
         let pools = provisioner.pools().locations().map(|(_, location)| location);
         let pools: Vec<StorageLocation> = pools.collect();
-        let _ = tokio::join!(self.probe_shared_pools(), provisioner.storage.check_responsive(&pools));
-        self.files.refresh(&self.provisioner.cache).await;
+        let _ = tokio::join!(
+            Self::probe_shared_pools(&mut self.probes, &provisioner),
+            provisioner.storage.check_responsive(&pools),
+            self.files.refresh(&provisioner.cache)
+        );
         HeartbeatPayload {
             facts: self.collect(&[]).await,
             ..HeartbeatPayload::default()
@@ -164,7 +167,7 @@ impl InventoryCollector {
             };
             let has_changed = is_tick
                 && (self.refresh_pools().await
-                    | self.probe_shared_pools().await
+                    | Self::probe_shared_pools(&mut self.probes, &self.provisioner).await
                     | self.files.refresh(&self.provisioner.cache).await
                     || !has_links(&load.borrow()));
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
@@ -199,7 +202,8 @@ impl InventoryCollector {
         let me = self.probes.host();
         let reported = Arc::new(self.provisioner.cache.read(|view| reported_pool_ids(view, me)));
         let scans = self.provisioner.pools().split_by_pool().map(async |(location, pool)| {
-            self.provisioner.storage.check_responsive(&[location]).await?;
+            // The first heartbeat has already waited for the connection. Its result causes another scan.
+            self.provisioner.storage.space_if_connected(&location).await?;
             let (shared, reported) = (Arc::clone(&shared), Arc::clone(&reported));
             let scan = tokio::task::spawn_blocking(move || pool.scan_available(&shared, &reported));
             // A pool that starts to hang only now counts as absent; the next check reports it.
@@ -268,10 +272,10 @@ impl InventoryCollector {
         has_changed
     }
 
-    async fn probe_shared_pools(&mut self) -> bool {
-        let cache = &self.provisioner.cache;
+    async fn probe_shared_pools(probes: &mut SharedPoolProbes, provisioner: &Provisioner) -> bool {
+        let cache = &provisioner.cache;
         let read = |pool: &PoolName, me| cache.read(|view| probe::live_peers(view, pool, me));
-        self.probes.check_if_due(boottime_ms(), read).await
+        probes.check_if_due(boottime_ms(), read).await
     }
 
     /// Collects all facts. The state of shared pools comes from the probes. `warnings` are further warnings for people.

@@ -3,17 +3,25 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 use plasmavmc_store::Transaction;
 use plasmavmc_types::{
     BackingImage, DesiredPower, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind, PoolName, ShortName,
     VmId, VmRecord,
 };
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::place::{SOON, TestHost, at_a_place, small_with};
+use crate::agent::cluster_pools::ClusterPools;
+use crate::agent::hardware::HardwareIds;
+use crate::agent::instance::{HostInstance, boot_id};
+use crate::agent::inventory::InventoryCollector;
 use crate::agent::prepare::StartError;
 
 const DATA: u8 = 7;
@@ -153,6 +161,32 @@ fn nothing_is_removed_from_a_pool_that_hangs_until_it_answers() {
         fs::write(&file, "").unwrap();
         provisioner.remove_vm_files(vm, true).await;
         assert!(!file.exists());
+    });
+}
+
+/// A server that is restarted has only seconds until its host is fenced.
+#[test]
+fn the_first_heartbeat_waits_only_once_for_a_pool_that_is_connecting() {
+    at_a_place(async |place| {
+        let provisioner = Arc::new(place.provisioner().await);
+        let (storage, config) = (&provisioner.storage, &provisioner.config);
+        let instance = HostInstance::load(&config.instance_file, boot_id().unwrap(), HardwareIds::detect()).unwrap();
+        let (pools, usage) = (ClusterPools::load(config), watch::channel(Default::default()).1);
+        let stop = CancellationToken::new();
+        let mut inventory =
+            InventoryCollector::new(Arc::clone(&provisioner), pools, place.host, &instance, usage, &stop);
+        // This one also asks QEMU for its features.
+        assert!(inventory.initial_payload().await.facts.absent_pools.is_empty());
+        storage.simulate_connecting(&place.pool());
+        let begun = Instant::now();
+        let facts = inventory.initial_payload().await.facts;
+        assert!(begun.elapsed() < 2 * PROBE_TIMEOUT, "{:?}", begun.elapsed());
+        assert!(
+            facts
+                .pool_problem(&facts.absent_pools[0])
+                .unwrap()
+                .contains("still connecting")
+        );
     });
 }
 
