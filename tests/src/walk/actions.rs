@@ -6,7 +6,7 @@ use plasmavmc_proto::api::vm::State;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
-use super::judge::{affinity, disk_names, first_pool};
+use super::judge::{affinity, disk_names, first_pool, is_about};
 use super::lane::{Lane, Step};
 use super::ledger::Contents;
 use super::record::Category;
@@ -359,7 +359,11 @@ impl Lane<'_> {
         let (world, ms) = (self.walk.world, self.random.random_range(500..2500));
         let mut outcome = world.command(&vm.name, &format!("{command} --timeout {ms}ms"));
         let open = world.read(async |client| client.open_operations().await);
-        if let Some(operation) = open.into_iter().flatten().flatten().find(|it| it.vm_id == vm.id) {
+        // A cold migration, or one of its steps.
+        let open = open.into_iter().flatten().flatten();
+        if let Some(operation) = open.filter(|it| is_about(it, &vm.name)).choose(&mut self.random) {
+            // Whoever cancels a start wants the VM off, unless it is too late for that.
+            self.subject.power_on.take_if(|_| operation.kind == "start");
             outcome = self.act(&format!("op cancel {}", operation.id))?;
         }
         self.subject.is_steady = false;

@@ -49,6 +49,8 @@ pub fn blame(action: Action, outcome: &Outcome, was_calm: bool) -> Option<Catego
         Outcome::Refused(error) => (!may_be_refused(action, &error.reason)).then_some(Category::Refused),
         // It has checked what was in sync, and says which replica was not.
         Outcome::Failed(error) if error.reason == "SCRUB_INCOMPLETE" => None,
+        // The other VM has moved meanwhile, or has just got that rule.
+        Outcome::Failed(error) if error.message.contains("anti-affinity rule with VM") => None,
         // Only the VM's host can tell, so its refusal is a failed operation.
         Outcome::Failed(error) if error.message.contains("gets a replica only after a restart") => None,
         Outcome::Failed(_) | Outcome::Unanswered(_) => Some(Category::Failed),
