@@ -86,10 +86,15 @@ impl RemoteConnection {
     pub async fn close(self) {
         self.checks.abort();
         let _ = self.checks.await;
+        // The reports of this host wait for this, so only storage that has been answering gets the usual time.
+        let limit = match self.monitor.remote_status(&self.pool.directory) {
+            Some(RemoteStatus::Mounted | RemoteStatus::Ceph { .. }) => STEP_TIMEOUT,
+            _ => RETRY_INTERVAL / 2,
+        };
         self.monitor
             .remote
             .send_modify(|all| drop(all.remove(&self.pool.directory)));
-        let released = timeout(RETRY_INTERVAL, self.pool.release()).await;
+        let released = timeout(2 * limit, self.pool.release(limit)).await;
         if let Err(error) = released.unwrap_or(Err(io::ErrorKind::TimedOut.into())) {
             tracing::warn!(pool = %self.pool.name, %error, "the storage of a removed pool was not released");
         }
@@ -184,7 +189,7 @@ impl RemotePool {
         )
     }
 
-    async fn release(&self) -> io::Result<()> {
+    async fn release(&self, limit: Duration) -> io::Result<()> {
         let (pool, owner) = (self.clone(), self.owner().into_bytes());
         match &self.storage {
             RemoteStorage::Nfs(_) => {
@@ -207,7 +212,7 @@ impl RemotePool {
                     }
                     Ok::<_, CephError>(())
                 };
-                let released = timeout(RETRY_INTERVAL / 2, released).await;
+                let released = timeout(limit, released).await;
                 pool_fs::remove_file(&ceph.0.config)?;
                 released?.map_err(io::Error::other)
             }
