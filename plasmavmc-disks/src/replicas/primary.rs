@@ -301,7 +301,11 @@ impl PrimaryReplicator {
         let state = self.machine.state().borrow().clone();
         let is_stalled = state.qemu == QemuRunState::IoError;
         let has_failed_disk = is_stalled && self.has_failed_disk.load(Ordering::Relaxed);
-        let retries = is_stalled && !has_failed_disk && self.retry_at.is_some_and(|at| at <= Instant::now());
+        // A replica may have joined since the guest was last resumed.
+        let is_due = self
+            .retry_at
+            .map_or(!self.members.is_empty(), |at| at <= Instant::now());
+        let retries = is_stalled && !has_failed_disk && is_due;
         let guest = match state.phase {
             QemuPhase::PoweredOff(_) => GuestRunState::Off,
             _ if retries || self.is_change_incomplete || self.replication.is_guest_halted() => GuestRunState::Paused,

@@ -5,6 +5,12 @@ use plasmavmc_sim::log::LogLevel;
 use plasmavmc_sim::run::{FaultProfile, detect_break, simulate_seed, simulate_seeds};
 
 #[test]
+fn a_guest_whose_write_fails_just_before_a_replica_joins_is_resumed() {
+    let (lived, _) = simulate_seed(3_569_721_108, None, None);
+    assert_eq!(lived.violations, Vec::new());
+}
+
+#[test]
 fn hundreds_of_seeds_break_no_rule() {
     let (sum, failed) = simulate_seeds(1, 500, None);
     assert!(failed.is_empty(), "{failed:#?}");

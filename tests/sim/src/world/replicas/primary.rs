@@ -148,8 +148,10 @@ impl KeeperStep<'_> {
         }
         let is_stalled = qemu.run == SimRunState::Paused(PauseCause::IoError);
         let has_failed_disk = is_stalled && self.block_graph().error == Some(IoError::LocalDisk);
-        let retries =
-            is_stalled && !has_failed_disk && primary.retry_io_at_ms.is_some_and(|at| at <= self.world.now_ms);
+        let is_due = primary
+            .retry_io_at_ms
+            .map_or(!primary.members.is_empty(), |at| at <= self.world.now_ms);
+        let retries = is_stalled && !has_failed_disk && is_due;
         let guest = match qemu.run {
             SimRunState::Shutdown => GuestRunState::Off,
             _ if retries || primary.is_torn || self.block_graph().is_halted => GuestRunState::Paused,
