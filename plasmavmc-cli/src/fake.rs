@@ -159,14 +159,10 @@ impl Drop for FakeServer {
     }
 }
 
-/// An address without a listener.
-pub async fn unreachable_address() -> String {
-    TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string()
+/// Another address without a listener at each call. The kernel gives these ports to no other test.
+pub fn unreachable_address() -> String {
+    static NEXT: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(1);
+    format!("127.0.0.1:{}", NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
 }
 
 pub fn single_response(message: &impl Message) -> Result<Vec<Vec<u8>>, Status> {

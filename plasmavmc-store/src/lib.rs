@@ -23,6 +23,8 @@ mod engine;
 pub mod failpoint;
 #[cfg(any(test, feature = "testing"))]
 pub mod link;
+#[cfg(feature = "testing")]
+pub mod loopback;
 pub mod peers;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;

@@ -51,7 +51,7 @@ async fn failing(status: Status) -> FakeServer {
 
 #[tokio::test]
 async fn a_refused_connection_moves_on_and_the_one_that_answered_is_asked_next_time() {
-    let (dead, good) = (unreachable_address().await, good().await);
+    let (dead, good) = (unreachable_address(), good().await);
     let client = client_of(&[&dead, &good.address], TIMEOUT);
     for _ in 0..2 {
         assert_eq!(client.call("look", get()).await.unwrap().name, "web");
@@ -147,7 +147,7 @@ async fn a_server_that_works_on_a_request_is_not_given_up_for_another_one() {
 
 #[tokio::test]
 async fn if_nobody_answers_everybody_who_was_asked_is_named() {
-    let (dead, other) = (unreachable_address().await, unreachable_address().await);
+    let (dead, other) = (unreachable_address(), unreachable_address());
     let failure = client_of(&[&dead, &other], TIMEOUT)
         .call("look", get())
         .await

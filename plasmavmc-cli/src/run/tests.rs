@@ -125,7 +125,7 @@ async fn what_a_server_answers_is_the_exit_status() {
         }
     }
     assert_eq!(
-        plasmavmc(&unreachable_address().await, "vm list").await,
+        plasmavmc(&unreachable_address(), "vm list").await,
         ExitKind::Unavailable
     );
 }

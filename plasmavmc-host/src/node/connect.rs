@@ -363,7 +363,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_guest_that_refuses_is_tried_again_until_the_deadline() {
-        let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let unused = plasmavmc_store::loopback::unused_address().unwrap();
         let refused = connect_with_retry(unused, RETRY_INTERVAL).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
 

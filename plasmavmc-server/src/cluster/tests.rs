@@ -35,7 +35,7 @@ impl TestServer {
     async fn start(name: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let unused = plasmavmc_store::loopback::unused_address().unwrap();
         let (listens, unused) = (listener.local_addr().unwrap(), unused.to_string());
         let line = ["plasmavmc-server", "--name", name, "--cluster-listen", &unused];
         let dir = ["--dir", directory.path().to_str().unwrap()];
@@ -173,8 +173,7 @@ async fn a_host_that_was_removed_gets_nothing_from_the_store_and_writes_nothing(
     let server = TestServer::start("h1").await;
     let place = server.enrolment.bootstrap().await.unwrap();
     let authority = place.keys.active_ca();
-    let (_, port) = place.node.options().advertise.rsplit_once(':').unwrap();
-    let address = format!("127.0.0.1:{port}");
+    let address = place.node.options().advertise.clone();
     let removed = HostId::from_uuid(Uuid::from_u128(9));
     for (host, is_refused) in [(removed, true), (place.backend.host, false)] {
         let options = ConnectOptions {

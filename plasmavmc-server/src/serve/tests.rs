@@ -30,7 +30,7 @@ struct ClientPortFixture {
 impl ClientPortFixture {
     async fn of_a_new_cluster() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let unused = plasmavmc_store::loopback::unused_address().unwrap();
         let (dir, unused) = (directory.path().to_str().unwrap(), unused.to_string());
         let line = [
             "plasmavmc-server",

@@ -224,9 +224,8 @@ fn only_addresses_of_the_web_are_opened() {
         let error = download.fetch(url).unwrap_err();
         assert!(matches!(error, FetchError::InvalidUrl { .. }), "{url}: {error}");
     }
-    // Nothing listens on this port.
-    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let error = download.fetch(&format!("http://{closed}/image")).unwrap_err();
+    // The kernel gives this port to no other test.
+    let error = download.fetch("http://127.0.0.1:1/image").unwrap_err();
     assert!(error.to_string().contains("internet access"), "{error}");
 }
 
