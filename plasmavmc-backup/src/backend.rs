@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use plasmavmc_storage::backups::BackupError;
+use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_types::Repository;
 use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};

@@ -13,7 +13,7 @@ use ext4plus::{Ext4, Ext4Read};
 use ntfs::indexes::NtfsFileNameIndex;
 use ntfs::structured_values::{NtfsFileAttributeFlags, NtfsFileNamespace};
 use ntfs::{Ntfs, NtfsFile};
-use plasmavmc_storage::backups::{BackupError, CHUNK_BYTES, FileEntry, WorkerFrame};
+use plasmavmc_backup_protocol::{BackupError, CHUNK_BYTES, FileEntry, WorkerFrame};
 
 use crate::read::{BackupTree, ChunkReader};
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 
 use nix::sched::{CloneFlags, unshare};
+use plasmavmc_backup_protocol::BackupError;
+use plasmavmc_sandbox::nfs;
 use plasmavmc_sandbox::{Access, Policy, Sandbox, User, pool_fs};
-use plasmavmc_storage::backups::BackupError;
-use plasmavmc_storage::nfs;
 use plasmavmc_types::Repository;
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::process::{Signal, set_parent_process_death_signal};

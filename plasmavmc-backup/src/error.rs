@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_storage::backups::BackupError;
+use plasmavmc_backup_protocol::BackupError;
 use rustic_core::{ErrorKind, RusticError};
 
 /// A target that takes longer for one file hangs. The largest ones take a minute at 10 Mbit/s.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use plasmavmc_storage::backups::BackupError;
+use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_types::{Repository, Retention};
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{CheckOptions, FileType};

@@ -12,7 +12,7 @@ use aes256ctr_poly1305aes::aead::{Aead, Nonce};
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes as Cipher, Key};
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
-use plasmavmc_storage::backups::BackupError;
+use plasmavmc_backup_protocol::BackupError;
 use rustic_core::Id;
 use rustic_core::repofile::MasterKey;
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_storage::backups::{Backup, BackupError, CHUNK_BYTES, WorkerFrame};
-use plasmavmc_storage::content::BLOCK_BYTES;
+use plasmavmc_backup_protocol::BLOCK_BYTES;
+use plasmavmc_backup_protocol::{Backup, BackupError, CHUNK_BYTES, WorkerFrame};
 use rustic_core::repofile::{Node, SnapshotFile};
 use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository, TreeId};
 

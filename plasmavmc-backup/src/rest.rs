@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
-use plasmavmc_storage::backups::BackupError;
+use plasmavmc_backup_protocol::BackupError;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use serde::Deserialize;
 use ureq::Agent;
@@ -38,7 +38,7 @@ impl RestBackend {
             .rsplit_once('@')
             .map_or((None, rest), |(login, location)| (Some(login), location));
         let url = format!("{scheme}://{}/", location.trim_end_matches('/'));
-        let agent = plasmavmc_storage::fetch::http_client(&url, TARGET_TIMEOUT);
+        let agent = plasmavmc_images::fetch::http_client(&url, TARGET_TIMEOUT);
         Ok(Self {
             agent: agent.map_err(|_| BackupError::Address(format!("rest:{url}")))?,
             url,

@@ -8,7 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use jiff::Zoned;
-use plasmavmc_storage::backups::{Backup, BackupError, WorkerFrame, WorkerRequest};
+use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
 use plasmavmc_types::{Repository, Retention};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use plasmavmc_storage::backups::BackupError;
+use plasmavmc_backup_protocol::BackupError;
 use rustic_core::RusticResult;
 
 use crate::error::{TARGET_TIMEOUT, error_message};

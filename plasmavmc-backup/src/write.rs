@@ -12,7 +12,7 @@ use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use plasmavmc_storage::backups::{Backup, BackupError, NewBackup, WorkerFrame};
+use plasmavmc_backup_protocol::{Backup, BackupError, NewBackup, WorkerFrame};
 use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
 use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
 

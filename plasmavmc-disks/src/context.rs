@@ -6,6 +6,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use crate::pools::ceph::CephError;
 use parking_lot::Mutex;
 use plasmavmc_core::ceph::NotOwner;
 use plasmavmc_core::snapshots;
@@ -14,15 +15,14 @@ use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, Machine};
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_storage::ceph::CephError;
 use plasmavmc_store::{Cache, Store, StoreError};
 use plasmavmc_types::{DiskFormat, DiskLocation, HostId, VmId, VmSpec, Volume};
 
-use crate::drivers::{DriverError, Drivers};
 use crate::files::HostFilePolicy;
 use crate::images::{ImageCopyError, ImageManager};
 use crate::locks::VmDiskLocks;
 use crate::pools::Pools;
+use crate::pools::driver::{DriverError, Drivers};
 use crate::pools::identity::PoolError;
 use crate::pools::storage::{StorageMonitor, StorageUnresponsive, vm_locations};
 

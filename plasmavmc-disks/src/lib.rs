@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   pools       their directories, ids and free space, and whether they answer
-//!   drivers     what differs between directories and Ceph;  fencing: keeps old QEMUs from writing to Ceph
+//!               each kind (directory, nfs, ceph) has its client, its driver and its fence in one module
+//!   content     reads and writes what a guest sees of a disk, and its checksums
 //!   files       which other files of the host a VM may name
 //!   firmware    the UEFI variables and the TPM state of a VM
 //!   images      pulls, copies and removes images
@@ -14,15 +15,14 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backup_worker;
+pub mod content;
 pub mod context;
-pub mod drivers;
-mod fencing;
 pub mod files;
 mod firmware;
 pub mod images;
 pub mod layers;
 pub mod locks;
-mod nfs_locks;
 pub mod operations;
 pub mod pools;
 pub mod replicas;

@@ -17,12 +17,23 @@ use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, MAX_TASKS, Policy, Sandb
 use rustix::fs::{AtFlags, CWD, OFlags};
 use rustix::process::Resource;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 use crate::cgroups;
 
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_STDERR_BYTES: u64 = 16 << 10;
 const IMAGE_PREFIX: &str = "image-";
+
+/// The beginning of what a program has printed before it ended.
+pub async fn read_stderr(errors: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if let Some(errors) = errors {
+        errors.take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await?;
+    }
+    Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
+}
 
 /// A program, and the files that it may open.
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@
 //!
 //! `cargo xtask prove confinement` attacks it from the inside.
 
+pub mod nfs;
 pub mod pool_fs;
 mod sys;
 mod syscalls;

@@ -11,15 +11,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
+use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_storage::ceph::Ceph;
 use plasmavmc_types::{Disk, VmId, VmSpec};
 
 use super::{
     FirmwareFiles, FirmwareState, decode_archive, encode_archive, if_exists, only_parts, parts_of, write_state,
 };
 use crate::context::DiskContext;
-use crate::drivers::{DriverError, firmware_object};
+use crate::pools::driver::{DriverError, firmware_object};
 use crate::pools::identity::replace_synced;
 
 const LIVE_PREFIX: &str = "live-";

@@ -8,7 +8,7 @@ use plasmavmc_types::{Disk, FirmwarePart, VmId, VmSpec};
 
 use super::FirmwareFiles;
 use crate::context::DiskContext;
-use crate::drivers::DriverError;
+use crate::pools::driver::DriverError;
 
 impl DiskContext {
     /// `None`: the VM has no volume on this host.

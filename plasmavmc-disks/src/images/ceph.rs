@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::content::DiskTools;
+use crate::pools::ceph::{Ceph, CephError};
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::QemuImg;
-use plasmavmc_storage::ceph::{Ceph, CephError};
-use plasmavmc_storage::content::DiskTools;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation, Progress, ShortName};
 
 use super::ImageManager;
-use crate::drivers::DriverError;
 use crate::pools::BASE_SNAPSHOT;
+use crate::pools::driver::DriverError;
 
 pub(super) async fn has_image(ceph: &Ceph, volume: &ShortName) -> Result<bool, CephError> {
     Ok(ceph.size_bytes(&format!("{volume}@{BASE_SNAPSHOT}")).await?.is_some())

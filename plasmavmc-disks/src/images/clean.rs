@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::vms::volumes::{raw_volume_files, unused_images};
+use plasmavmc_images::import::remove_leftovers;
 use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_storage::import::remove_leftovers;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{PoolName, ShortName, VmId};
 use tokio::time::{MissedTickBehavior, interval, sleep};

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::snapshots::exclusive_image_job;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
+use plasmavmc_images::import::{TargetPool, flatten};
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{DiskContent, QemuImg};
-use plasmavmc_storage::import::{TargetPool, flatten};
 use plasmavmc_store::RunningOperation;
 use plasmavmc_types::VmId;
 
 use super::pull::{ImagePull, KEEP_FREE_BYTES, PullError, file_error, report_progress};
 use super::{ImageCopyError, ImageManager};
-use crate::drivers::{DriverError, Drivers, check_seal_files};
+use crate::pools::driver::{DriverError, Drivers, check_seal_files};
 
 impl ImageManager {
     /// Fails while a disk of this VM is read, sealed or replaced.

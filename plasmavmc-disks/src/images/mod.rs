@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use chainfire::kv::Kv;
-use plasmavmc_storage::catalogue::Catalogue;
+use plasmavmc_images::catalogue::Catalogue;
 use plasmavmc_types::{HostId, ImageName, PoolName};
 use rustls::ClientConfig;
 use tokio::sync::{Mutex, watch};

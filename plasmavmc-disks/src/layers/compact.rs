@@ -492,7 +492,7 @@ impl ChainCompactor<'_> {
         if !matches!(step, Some(CompactionStep::Merge(_))) {
             return Ok(true);
         }
-        let served = plasmavmc_storage::replicas::export_locally(disk, &self.paths.0, false).await?;
+        let served = plasmavmc_kvm::storage_daemon::export_locally(disk, &self.paths.0, false).await?;
         let shortened = async {
             let (qmp, disk) = (served.monitor(disk).await?, disk.clone());
             self.compact_chain(&LayerChain { qmp, disk, volume }, false).await

@@ -15,6 +15,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::content::{BLOCK_BYTES, is_zero};
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::disk_move::{self, moved_disk};
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, OVERLAY_INFIX, PART_INFIX};
@@ -23,7 +24,6 @@ use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_storage::content::{BLOCK_BYTES, is_zero};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec};
 use rustix::fs::OFlags;

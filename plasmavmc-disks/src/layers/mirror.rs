@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::disk_move::DiskMover;
 use super::pacer::Pacer;
 use super::{DiskManager, DisksError, own_disks};
-use crate::drivers::{PoolDriver, image_name, staged_path};
+use crate::pools::driver::{PoolDriver, image_name, staged_path};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// QEMU may spend this long on zeros, which it does not count as progress.

@@ -38,6 +38,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::content::DiskTools;
 use plasmavmc_core::firmware::MissingFirmware;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
@@ -48,8 +49,7 @@ use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_storage::content::DiskTools;
-use plasmavmc_storage::replicas::ReplicaError;
+use plasmavmc_kvm::storage_daemon::ReplicaError;
 use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, PoolName, Snapshot, VmId, VmSpec};
 use rustls::ClientConfig;
 
@@ -58,7 +58,7 @@ pub(crate) use seal::{open_chains, prepare_seals, seal_chain, undo_seals};
 pub use stage::StagedDisks;
 
 use crate::context::{DiskContext, Machines, StorageError};
-use crate::drivers::{self, DriverError, PoolDriver, Seal};
+use crate::pools::driver::{self, DriverError, PoolDriver, Seal};
 use plasmavmc_store::Transaction;
 
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +108,7 @@ pub enum DisksError {
     #[error(transparent)]
     Qmp(#[from] QmpError),
     #[error(transparent)]
-    Backup(#[from] plasmavmc_storage::backups::BackupError),
+    Backup(#[from] plasmavmc_backup_protocol::BackupError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("cannot read or write the disk files")]
@@ -174,7 +174,7 @@ impl VmPaths {
             if is_raw {
                 pool_fs::open(volume)?.sync_all()?;
             }
-            drivers::flush_layers(volume, &tags)
+            driver::flush_layers(volume, &tags)
         })
         .await
     }
@@ -201,7 +201,7 @@ impl VmPaths {
     /// Removes the branches that nobody keeps.
     pub async fn remove_unused(&self, disk: &Disk, trusted: &TrustedSeals) -> Result<(), DisksError> {
         let trusted = trusted.clone();
-        self.run_io(disk, move |volume| drivers::remove_unused_layers(volume, &trusted))
+        self.run_io(disk, move |volume| driver::remove_unused_layers(volume, &trusted))
             .await
     }
 }
@@ -329,7 +329,7 @@ impl DiskManager {
         let (volume, trusted) = (paths.volume(disk)?, self.trusted_seals(vm));
         let found = self.driver(disk)?.find_seal(&volume, &trusted, seal).await?;
         if found.is_none() {
-            drivers::check_seal_files(&volume, &trusted, seal).await?;
+            driver::check_seal_files(&volume, &trusted, seal).await?;
         }
         found.ok_or_else(|| DisksError::NoLayer {
             here: self.with_view(|view| view.host_name(self.host)),

@@ -8,8 +8,8 @@ use futures::future::try_join_all;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_kvm::layers::{LayerChain, blocking_io, commit_seals, seal_offline};
+use plasmavmc_kvm::storage_daemon;
 use plasmavmc_proto::node::{SealReplicaRequest, SealReplicaResponse};
-use plasmavmc_storage::replicas;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
 use plasmavmc_types::{Disk, HostId, OperationId, ReplicaEpoch, VmId, VmSpec};
@@ -80,7 +80,7 @@ impl DiskManager {
         disk: &Disk,
     ) -> Result<Option<LayerChain>, DisksError> {
         let volume = paths.volume(disk)?;
-        let is_open = blocking_io(replicas::list_exports)
+        let is_open = blocking_io(storage_daemon::list_exports)
             .await?
             .iter()
             .any(|export| export.path == volume);
@@ -88,8 +88,8 @@ impl DiskManager {
             return Ok(None);
         }
         Ok(Some(LayerChain {
-            qmp: replicas::monitor(&self.replica_meta_dir(vm, spec).await?, disk).await?,
-            disk: replicas::for_daemon(disk),
+            qmp: storage_daemon::monitor(&self.replica_meta_dir(vm, spec).await?, disk).await?,
+            disk: storage_daemon::for_daemon(disk),
             volume,
         }))
     }

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
+use crate::content::checksums::{CLUSTER_BYTES, ChecksumTable, Checksums, SealedLayer};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
@@ -16,9 +17,8 @@ use plasmavmc_core::snapshots::{self, scrub, space};
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
 use plasmavmc_kvm::refused::PreflightReason;
+use plasmavmc_kvm::storage_daemon::ReplicaError;
 use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
-use plasmavmc_storage::checksums::{CLUSTER_BYTES, ChecksumTable, Checksums, SealedLayer};
-use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Disk, ScrubReport, VmId, VmSpec};

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::content::DiskReader;
 use futures::future::try_join_all;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
@@ -16,7 +17,6 @@ use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::layers::{LayerChain, LayerError, PreparedSeal, commit_seals};
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_kvm::qmp::Qmp;
-use plasmavmc_storage::content::DiskReader;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{chain::error_chain, task};
 use plasmavmc_types::{Consistency, Disk, DiskFormat, OperationId, VmId, VmSpec};
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::replica_seal::PreparedReplicas;
 use super::{DiskManager, DisksError, VmPaths, own_disks};
-use crate::drivers::{Drivers, Seal};
+use crate::pools::driver::{Drivers, Seal};
 
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest time that the guest is paused while waiting for a replica: for an operation, and for a checkpoint.

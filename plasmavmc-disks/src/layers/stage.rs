@@ -10,18 +10,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use crate::content::DiskWriter;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{disk_space, snapshots};
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
-use plasmavmc_storage::content::DiskWriter;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec};
 
 use super::{DiskManager, DisksError, is_in_snapshot, own_disks, vm_spec};
 use crate::context::StorageError;
-use crate::drivers::{PoolDriver, staged_path};
+use crate::pools::driver::{PoolDriver, staged_path};
 
 /// The free space of the pools is looked at after so many bytes.
 const SPACE_CHECK_BYTES: usize = 32 << 20;

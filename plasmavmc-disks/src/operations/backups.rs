@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use crate::backup_worker::BackupWorker;
+use crate::content::{DiskReader, is_zero};
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
+use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
-use plasmavmc_storage::backups::{BackupWorker, NewBackup, WorkerFrame, WorkerRequest as Ask};
-use plasmavmc_storage::content::{DiskReader, is_zero};
 use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
 use tokio::time::timeout;
 

@@ -1,9 +1,10 @@
 //! Prunes and checks a repository.
 
+use crate::backup_worker::BackupWorker;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::targets::repository;
+use plasmavmc_backup_protocol::WorkerRequest;
 use plasmavmc_core::backups;
-use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{BackupTarget, RepositoryTask, ShortName};

@@ -6,18 +6,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::backup_worker::BackupWorker;
 use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, host_status, last_backup};
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{rejection_error, settings, targets};
 use plasmavmc_api::vms::action::VmActionRequest;
 use plasmavmc_api::{ApiError, Backend};
+use plasmavmc_backup_protocol::{WorkerFrame, WorkerRequest};
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_storage::backups::{BackupWorker, WorkerFrame, WorkerRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::content::is_zero;
 use futures::StreamExt;
 use plasmavmc_api::backups::{format_mib, jobs};
 use plasmavmc_api::transfer::{
@@ -11,7 +12,6 @@ use plasmavmc_api::{ApiError, Backend, operations};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
-use plasmavmc_storage::content::is_zero;
 use plasmavmc_types::{DiskTask, Task, VmId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -7,7 +7,11 @@
 //! Must never: let a volume's name lead out of its pool (a [`plasmavmc_types::ShortName`] has no slash and no dot, and
 //! [`pool_fs`] refuses links); use a pool whose file system is not mounted.
 
+pub mod ceph;
+mod directory;
+pub mod driver;
 pub mod identity;
+mod nfs;
 pub mod remote;
 pub mod storage;
 
@@ -16,9 +20,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_storage::ceph::Ceph;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
 use tokio::sync::watch;
@@ -293,7 +297,7 @@ fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
         nfs_client: directory
             .parent()
             .filter(|_| pool.is_shared)
-            .and_then(plasmavmc_storage::nfs::client_name),
+            .and_then(crate::pools::nfs::client_name),
     })
 }
 

@@ -8,13 +8,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::pools::ceph::{Ceph, CephError, config_text};
 use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::stored::{CephSource, RemoteStorage};
 use plasmavmc_kvm::argv::CephAccess;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_storage::ceph::{Ceph, CephError, config_text};
-use plasmavmc_storage::nfs;
+use plasmavmc_sandbox::nfs;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
 use plasmavmc_types::PoolName;

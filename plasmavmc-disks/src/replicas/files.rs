@@ -21,9 +21,9 @@ use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::replicas::ReplicaName;
+use plasmavmc_kvm::storage_daemon;
+use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, StallWatch};
 use plasmavmc_proto::node::OpenReplicaResponse;
-use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, ReplicaListener, StallWatch};
 use plasmavmc_types::{HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
@@ -147,7 +147,7 @@ impl ReplicaFiles {
                 .map_err(DisksError::from)?;
             if !tokio::fs::try_exists(path).await? {
                 context.ensure_images(&self.spec).await?;
-                replicas::create(&context.qemu_img, disk, &self.placed)
+                storage_daemon::create(&context.qemu_img, disk, &self.placed)
                     .await
                     .map_err(StorageError::from)?;
             }
@@ -243,7 +243,7 @@ impl ReplicaFiles {
         self.run_blocking(|files| Ok(files.paths.iter().try_for_each(|path| layers::remove_all(path))?))
             .await?;
         for disk in &disks {
-            let created = replicas::create(&context.qemu_img, disk, &self.placed).await;
+            let created = storage_daemon::create(&context.qemu_img, disk, &self.placed).await;
             created.map_err(StorageError::from)?;
         }
         Ok(())
@@ -292,7 +292,7 @@ impl ReplicaFiles {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         for path in self.paths.iter().chain(self.detached_files().await?.values()) {
             if tokio::fs::try_exists(path).await? {
-                let aside = replicas::move_aside(path).await?;
+                let aside = storage_daemon::move_aside(path).await?;
                 tracing::warn!(file = %aside.display(), "moved a disk aside: it might contain data that the VM no longer has");
             }
         }
@@ -364,7 +364,7 @@ impl ReplicaFiles {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.check_space(&BTreeMap::new()).await?;
         for disk in &request.disks(&self.spec) {
-            replicas::grow(&self.deps.context.qemu_img, disk, &self.placed).await?;
+            storage_daemon::grow(&self.deps.context.qemu_img, disk, &self.placed).await?;
         }
         self.export(request, name, &self.placed).await
     }
@@ -385,7 +385,7 @@ impl ReplicaFiles {
         };
         let mut response = OpenReplicaResponse::default();
         for disk in &request.disks(&self.spec) {
-            let address = replicas::export_replica(ReplicaExportParams {
+            let address = storage_daemon::export_replica(ReplicaExportParams {
                 disk,
                 placed,
                 name,
@@ -430,7 +430,7 @@ pub(super) async fn take_over(deps: Arc<KeeperDeps>, vm: VmId, spec: Arc<VmSpec>
 
 /// The VM and the export epoch of each storage daemon that has a replica in this host's pools open.
 pub(super) async fn list_open_exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch)>, KeeperError> {
-    let opened = run_blocking(|| Ok(replicas::list_exports()?)).await?;
+    let opened = run_blocking(|| Ok(storage_daemon::list_exports()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
         let vm = vm_of_file(parts, &opened.path)?;
         let number = ReplicaName::parse_export_number(&opened.export).unwrap_or_default();
@@ -469,7 +469,7 @@ pub(super) async fn stop_storage_daemons(
     parts: &KeeperDeps,
     is_selected: impl Fn(VmId) -> bool,
 ) -> Result<(), KeeperError> {
-    Ok(replicas::close_replicas(|path| vm_of_file(parts, path).is_some_and(&is_selected)).await?)
+    Ok(storage_daemon::close_replicas(|path| vm_of_file(parts, path).is_some_and(&is_selected)).await?)
 }
 
 fn vm_of_file(deps: &KeeperDeps, path: &Path) -> Option<VmId> {

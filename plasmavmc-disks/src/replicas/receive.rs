@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::content::delta::DeltaWriter;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
@@ -16,10 +17,9 @@ use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, SYNC_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::replicas::ReplicaName;
+use plasmavmc_kvm::storage_daemon;
 use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{LayerExtent, LayerHeader, OpenReplicaResponse, SealList, SyncReplicaRequest};
-use plasmavmc_storage::delta::DeltaWriter;
-use plasmavmc_storage::replicas;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId};
 use tokio::time::Instant;
@@ -262,7 +262,7 @@ impl LayerReceiver {
             match base {
                 Some(base) => qemu_img.create_overlay(&part, &base, header.size_bytes).await?,
                 None => {
-                    replicas::create(
+                    storage_daemon::create(
                         qemu_img,
                         disk,
                         &self.paths.0.with_image_files(&disk.location, &part, &[]),
@@ -359,7 +359,7 @@ impl LayerReceiver {
             if self.is_exported {
                 let chain = self.manager.replica_chain(*vm, spec, &self.paths, disk).await?;
                 let chain = chain.ok_or_else(|| KeeperError::Peer("its storage daemon has exited".to_owned()))?;
-                replicas::attach_backing_layers(&chain.qmp, disk, &placed).await?;
+                storage_daemon::attach_backing_layers(&chain.qmp, disk, &placed).await?;
                 chains.push(chain);
             }
             pool_fs::run(path, |path| pool_fs::open(path)?.sync_all()).await?;

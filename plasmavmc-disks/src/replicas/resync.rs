@@ -22,11 +22,11 @@ use plasmavmc_kvm::images::layers::MAX_LAYERS;
 use plasmavmc_kvm::layers::{LayerChain, LayerError};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
+use plasmavmc_kvm::storage_daemon::source_address;
 use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{
     DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
 };
-use plasmavmc_storage::replicas::source_address;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, oneshot};

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 use plasmavmc_kvm::machine::{check_vhost_net, qemu_user};
+use plasmavmc_kvm::storage_daemon::can_filter_connections;
 use plasmavmc_kvm::{cgroups, tool};
 use plasmavmc_sandbox::{can_switch_users, landlock_abi};
-use plasmavmc_storage::replicas::can_filter_connections;
 use plasmavmc_types::{HostInfo, PoolName, VmId};
 
 /// The versions of Landlock that restrict more, with their first Linux, and what stays possible without each.

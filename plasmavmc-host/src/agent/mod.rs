@@ -66,10 +66,10 @@ use std::sync::Arc;
 
 use chainfire::kv::Kv;
 use plasmavmc_core::session::HostRights;
+use plasmavmc_images::catalogue::{Catalogue, CatalogueError};
 use plasmavmc_kvm::accel;
 use plasmavmc_kvm::machine::SharedHypervisor;
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_storage::catalogue::{Catalogue, CatalogueError};
 use plasmavmc_types::{HostId, PoolName, REPLICA_PORTS};
 use rustls::ClientConfig;
 use tokio::sync::watch;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::pools::is_caretaker;
-use plasmavmc_disks::drivers::{DriverError, Drivers, VolumeInfo};
+use plasmavmc_disks::pools::driver::{DriverError, Drivers, VolumeInfo};
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor, StorageUnresponsive};
 use plasmavmc_store::Cache;
 use plasmavmc_types::{HostId, PoolName, VmId, Volume};

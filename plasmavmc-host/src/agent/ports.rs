@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::ports::{ProbeFailures, ProbeTarget, probe_targets};
+use plasmavmc_kvm::storage_daemon::{ReplicaError, listen_for_probes};
 use plasmavmc_net::{UdpResponder, probe_udp};
-use plasmavmc_storage::replicas::{ReplicaError, listen_for_probes};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, task};
 use plasmavmc_types::{Address, HostId, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};

@@ -21,11 +21,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_backup_protocol::WorkerRequest;
+use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_identity::Keyring;
+use plasmavmc_images::catalogue::Catalogue;
+use plasmavmc_images::import::SourceFormat;
 use plasmavmc_proto::api;
-use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
-use plasmavmc_storage::catalogue::Catalogue;
-use plasmavmc_storage::import::SourceFormat;
 use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmDefaults, VmId};
 use tonic::Streaming;
 
@@ -116,7 +117,7 @@ impl LocalHost for LocalNode {
     }
 
     fn http_client(&self, url: &str, timeout: Duration) -> Option<ureq::Agent> {
-        plasmavmc_storage::fetch::http_client(url, timeout).ok()
+        plasmavmc_images::fetch::http_client(url, timeout).ok()
     }
 
     fn has_pool(&self, pool: &PoolName) -> bool {

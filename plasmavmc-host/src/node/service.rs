@@ -9,6 +9,8 @@ use plasmavmc_api::console::{ConsoleOutputStream, read_first_message};
 use plasmavmc_api::error::{ApiError, RpcResult, to_rpc_result};
 use plasmavmc_api::guests::ResponseStream as Messages;
 use plasmavmc_api::permits::ClientPermit;
+use plasmavmc_backup_protocol::WorkerRequest;
+use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_disks::operations::{repository_error, transfer};
 use plasmavmc_identity::certificate_host_id;
@@ -32,7 +34,6 @@ use plasmavmc_proto::node::{
     ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest, StoreFirmwareStateRequest,
     StoreFirmwareStateResponse, UsbData,
 };
-use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
 use plasmavmc_types::{PoolName, ReplicaEpoch, Repository, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use super::LocalNode;
 use crate::agent::pool_volumes::VolumeError;
-use plasmavmc_disks::drivers::{DriverError, VolumeInfo};
+use plasmavmc_disks::pools::driver::{DriverError, VolumeInfo};
 
 /// The name of the disk that uses this volume in a VM running on this host; empty if none.
 fn attached_disk_name(local: &LocalNode, volume: &Volume, vm: VmId) -> String {

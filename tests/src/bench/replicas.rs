@@ -14,8 +14,8 @@ use plasmavmc_kvm::argv::{VmResources, disk_node, top_node};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_kvm::qmp::connect_oob;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
-use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, ReplicaListener};
+use plasmavmc_kvm::storage_daemon;
+use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener};
 use plasmavmc_types::{Disk, DiskFormat, VmName, VmSpec, VmSpecFields};
 use serde::Serialize;
 use serde_json::json;
@@ -69,7 +69,7 @@ struct BenchQemu {
 
 async fn new_disk(file: &Path) -> Result<Disk> {
     let disk = disk("root", file, DiskFormat::Qcow2, SIZE_MB)?;
-    replicas::create(&QemuImg::find(None).await?, &disk, &VmResources::default()).await?;
+    storage_daemon::create(&QemuImg::find(None).await?, &disk, &VmResources::default()).await?;
     Ok(disk)
 }
 
@@ -170,14 +170,16 @@ async fn attach_replica(copies: &Replication, file: &Path) -> Result<u32> {
     };
     let disks = [(
         disk.name.clone(),
-        plasmavmc_storage::replicas::export_replica(opening).await?,
+        plasmavmc_kvm::storage_daemon::export_replica(opening).await?,
     )]
     .into();
     let replica = ReplicaEndpoint { name, disks, key };
 
     copies.attach_replica(&replica).await?;
     copies.add_replica(&replica.name, &[], async |_| Ok(())).await?;
-    let opened = replicas::list_exports()?.into_iter().find(|opened| opened.path == file);
+    let opened = storage_daemon::list_exports()?
+        .into_iter()
+        .find(|opened| opened.path == file);
     Ok(opened.context("no program has the replica")?.pid.try_into()?)
 }
 
@@ -219,6 +221,6 @@ pub async fn run(options: &Options) -> Result<BTreeMap<&'static str, CostCompari
         measured = measure_workloads(directory.path(), &file, if options.quick { 3 } else { options.rounds }) => measured,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
-    replicas::close_replica(&file).await?;
+    storage_daemon::close_replica(&file).await?;
     measured
 }

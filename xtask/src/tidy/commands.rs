@@ -5,7 +5,7 @@ use super::Violation;
 use super::source::SourceFile;
 
 const CHECKED_CRATES: [&str; 10] = [
-    "types", "core", "store", "api", "disks", "host", "server", "kvm", "storage", "backup",
+    "types", "core", "store", "api", "disks", "host", "server", "kvm", "images", "backup",
 ];
 /// What `plasmavmc-server` itself prints on a terminal.
 const TERMINAL_MODULES: [&str; 5] = ["bridge/", "config/", "program.rs", "recover/", "serve/mod.rs"];

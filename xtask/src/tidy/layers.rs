@@ -25,13 +25,14 @@ struct Layer {
 
 const TYPES: &str = "plasmavmc-types";
 const SANDBOX: &str = "plasmavmc-sandbox";
+const BACKUP_PROTOCOL: &str = "plasmavmc-backup-protocol";
 const EVERYTHING_BELOW_SERVER: &[&str] = &[
     TYPES,
     "plasmavmc-core",
     "plasmavmc-kvm",
     "plasmavmc-guard",
     "plasmavmc-net",
-    "plasmavmc-storage",
+    "plasmavmc-images",
     "plasmavmc-identity",
     "plasmavmc-agent",
     "plasmavmc-proto",
@@ -88,7 +89,7 @@ const LAYERS: &[Layer] = &[
         never: STORES_AND_SERVERS,
     },
     Layer {
-        name: "plasmavmc-storage",
+        name: "plasmavmc-images",
         // Reads the headers of images, and runs qemu-img.
         workspace: &[TYPES, SANDBOX, "plasmavmc-kvm"],
         external: None,
@@ -96,10 +97,16 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-backup",
-        // Shares its protocol with the client there, and speaks HTTPS as the downloads of images do.
-        workspace: &[TYPES, SANDBOX, "plasmavmc-storage"],
+        // Speaks HTTPS as the downloads of images do.
+        workspace: &[TYPES, SANDBOX, BACKUP_PROTOCOL, "plasmavmc-images"],
         external: None,
         never: STORES,
+    },
+    Layer {
+        name: BACKUP_PROTOCOL,
+        workspace: &[TYPES],
+        external: Some(&["serde", "serde_json", "thiserror"]),
+        never: RUNTIMES_AND_STORES,
     },
     Layer {
         name: "plasmavmc-identity",
@@ -193,7 +200,9 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-store",
             "plasmavmc-api",
             "plasmavmc-kvm",
-            "plasmavmc-storage",
+            "plasmavmc-images",
+            BACKUP_PROTOCOL,
+            SANDBOX,
         ],
         external: None,
         never: &["rustic_core"],
@@ -210,7 +219,8 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-api",
             "plasmavmc-disks",
             "plasmavmc-kvm",
-            "plasmavmc-storage",
+            "plasmavmc-images",
+            BACKUP_PROTOCOL,
             "plasmavmc-guard",
             "plasmavmc-net",
             "plasmavmc-identity",
@@ -241,7 +251,6 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-kvm",
             "plasmavmc-guard",
             "plasmavmc-net",
-            "plasmavmc-storage",
             "plasmavmc-identity",
             "plasmavmc-agent",
             "plasmavmc-tiny",

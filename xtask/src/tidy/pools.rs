@@ -6,7 +6,7 @@
 use super::Violation;
 use super::source::SourceFile;
 
-const CRATES: &[&str] = &["disks", "guard", "host", "kvm", "storage"];
+const CRATES: &[&str] = &["disks", "guard", "host", "images", "kvm"];
 
 /// Files and directories whose code gets no path in a pool, unless a comment says otherwise.
 const EXEMPT: &[&str] = &[
@@ -43,12 +43,12 @@ const EXEMPT: &[&str] = &[
     "kvm/src/telemetry/",
     // It changes the group and the mode of a file through a descriptor from `pool_fs`.
     "kvm/src/tool.rs",
-    "storage/src/catalogue/",
+    "images/src/catalogue/",
     // Its files are in the directory of a Ceph pool, which is part of the server's own.
-    "storage/src/ceph.rs",
-    // It works on the mount point, above the pool.
-    "storage/src/nfs/",
-    "storage/src/replicas/stall.rs",
+    "disks/src/pools/ceph/mod.rs",
+    // It reads the name of this host from the kernel.
+    "disks/src/pools/nfs/mod.rs",
+    "kvm/src/storage_daemon/stall.rs",
 ];
 
 /// The beginnings of forbidden names.

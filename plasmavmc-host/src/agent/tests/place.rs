@@ -13,11 +13,11 @@ use plasmavmc_disks::images::ImageManager;
 use plasmavmc_disks::pools::Pools;
 use plasmavmc_disks::pools::storage::StorageMonitor;
 use plasmavmc_identity::{Authority, pinned_client_config};
+use plasmavmc_images::catalogue::Catalogue;
 use plasmavmc_kvm::accel::AccelSetting;
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_kvm::qemu::InstalledQemu;
-use plasmavmc_storage::catalogue::Catalogue;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, commit};
 use plasmavmc_types::{

@@ -12,8 +12,8 @@ use plasmavmc_kvm::machine::{Machine, launch};
 use plasmavmc_kvm::mirror::{DiskMirror, MirrorState};
 use plasmavmc_kvm::qmp::{Qmp, QmpError};
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication, failing_node};
-use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, ReplicaListener, list_exports};
+use plasmavmc_kvm::storage_daemon;
+use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, list_exports};
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
@@ -58,7 +58,7 @@ impl ReplicaFixture {
         let disks = vec![disk("plain", &path("plain"), DiskFormat::Raw, SIZE_MB)?, clone];
         let mut there = VmResources::default();
         for disk in &disks {
-            replicas::create(&images, disk, &VmResources::default()).await?;
+            storage_daemon::create(&images, disk, &VmResources::default()).await?;
             there.images.push(ResolvedImage {
                 ceph: None,
                 location: disk.location.clone(),
@@ -102,9 +102,9 @@ impl ReplicaFixture {
         let mut disks = BTreeMap::new();
         for disk in &self.disks {
             let (path, _) = self.there.resolve_image("", &disk.location)?;
-            replicas::close_replica(path).await?;
+            storage_daemon::close_replica(path).await?;
             plasmavmc_kvm::images::layers::remove_if_exists(path)?;
-            replicas::create(&QemuImg::find(None).await?, disk, &self.there).await?;
+            storage_daemon::create(&QemuImg::find(None).await?, disk, &self.there).await?;
             let opening = ReplicaExportParams {
                 disk,
                 placed: &self.there,
@@ -118,7 +118,7 @@ impl ReplicaFixture {
             };
             disks.insert(
                 disk.name.clone(),
-                plasmavmc_storage::replicas::export_replica(opening).await?,
+                plasmavmc_kvm::storage_daemon::export_replica(opening).await?,
             );
         }
         Ok(ReplicaEndpoint { name, disks, key })
@@ -317,7 +317,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         scene.machine.kill().await?;
         let acked = scene.acked();
         for image in &scene.there.images {
-            replicas::close_replica(&image.path).await?;
+            storage_daemon::close_replica(&image.path).await?;
         }
         ensure!(scene.daemons()?.is_empty());
         scene.check_records(acked, place.directory())
@@ -328,7 +328,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
 fn the_mirror_of_a_disk_move_does_not_end_by_itself_when_its_target_fails() {
     at_a_place(async |place| {
         let disk = disk("data", &place.directory().join("data"), DiskFormat::Qcow2, SIZE_MB)?;
-        replicas::create(&QemuImg::find(None).await?, &disk, &VmResources::default()).await?;
+        storage_daemon::create(&QemuImg::find(None).await?, &disk, &VmResources::default()).await?;
         let spec = micro_spec("mirror", "", |fields| fields.disks = vec![disk.clone()])?;
         let plan = place.start_plan(VmId::from_uuid(Uuid::new_v4()), spec);
         let machine = launch(place.hypervisor(), plan).await?;

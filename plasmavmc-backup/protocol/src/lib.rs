@@ -1,0 +1,12 @@
+//! The protocol between the program `plasmavmc-backup` and the server that starts it.
+//!
+//! It is a crate of its own, so that only that program links the libraries that work on repositories.
+
+#![forbid(unsafe_code)]
+
+mod error;
+mod frame;
+
+pub use error::BackupError;
+pub use frame::{BLOCK_BYTES, CHUNK_BYTES, FileEntry, MAX_PAYLOAD_BYTES, NewBackup, WorkerFrame, WorkerRequest};
+pub use plasmavmc_types::{Backup, BackupManifest};

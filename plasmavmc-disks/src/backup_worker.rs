@@ -1,0 +1,302 @@
+//! The server's side of the process that works on a repository.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use plasmavmc_kvm::answer::{self, AnswerLimit};
+use plasmavmc_kvm::cgroups;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::preflight::host_memory_mb;
+use plasmavmc_sandbox::ChildSetup;
+use plasmavmc_types::Repository;
+use rustix::process::Resource;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::timeout;
+
+use plasmavmc_backup_protocol::{Backup, BackupError, BackupManifest, MAX_PAYLOAD_BYTES, WorkerFrame, WorkerRequest};
+
+const WORKER_PROGRAM: &str = "plasmavmc-backup";
+/// A worker sends a keepalive every few seconds, but may have to wait for a processor.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Enough for a list of 80,000 backups. Strings are cut, because error messages end up in the store.
+const HEADER_LIMIT: AnswerLimit = AnswerLimit {
+    string_bytes: 8 << 10,
+    ..AnswerLimit::new(24 << 20, 750_000)
+};
+/// For all files of a backup together.
+const MAX_MANIFEST_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
+const MAX_MANIFEST_FILES: usize = 1024;
+/// The lowest memory limit of a worker. The index of a repository takes some hundred MB for each TB.
+const MIN_MEMORY_MB: u64 = 2048;
+
+/// One request to a repository. Dropping it kills the process, which does the repository no harm.
+#[derive(Debug)]
+pub struct BackupWorker {
+    _child: Child,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+}
+
+impl BackupWorker {
+    /// Starts the program, which is beside this one.
+    pub async fn start(repository: &Repository, request: WorkerRequest) -> Result<Self, BackupError> {
+        let program = std::env::current_exe()?.with_file_name(WORKER_PROGRAM);
+        if !program.is_file() {
+            return Err(BackupError::Worker(format!("{} is not installed", program.display())));
+        }
+        let mut child = worker_command(&program)?
+            .arg("worker")
+            // With it, rustic puts a backtrace into each of its messages.
+            .env_remove("RUST_BACKTRACE")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .launch()
+            .await?;
+        let pipes = child.stdin.take().zip(child.stdout.take());
+        let (input, output) = pipes.ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
+        let mut worker = Self {
+            _child: child,
+            input,
+            output: BufReader::new(output),
+        };
+        worker
+            .send(&WorkerFrame::Request(repository.clone(), request), &[])
+            .await?;
+        Ok(worker)
+    }
+
+    /// Carries out a request without an answer.
+    pub async fn run_request(repository: &Repository, request: WorkerRequest) -> Result<(), BackupError> {
+        Self::start(repository, request).await?.wait_done().await
+    }
+
+    /// Waits while the worker is behind. If its target hangs, it ends, and this returns why.
+    pub async fn send(&mut self, frame: &WorkerFrame, data: &[u8]) -> Result<(), BackupError> {
+        let written = async {
+            self.input.write_all(&frame.encode_header(data)?).await?;
+            self.input.write_all(data).await
+        };
+        tokio::pin!(written);
+        loop {
+            // Unlike reading a whole frame, filling the buffer is cancel-safe.
+            tokio::select! {
+                biased;
+                written = &mut written => if written.is_ok() { return Ok(()) } else { break },
+                filled = timeout(IDLE_TIMEOUT, self.output.fill_buf()) => drop(filled.map_err(|_| timeout_error())??),
+            }
+            if let (other, _) = read_frame(&mut self.output).await?
+                && other != WorkerFrame::Alive
+            {
+                return Err(other.unexpected_error());
+            }
+        }
+        Err(receive_frame(&mut self.output).await?.0.unexpected_error())
+    }
+
+    pub async fn receive_frame(&mut self) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+        receive_frame(&mut self.output).await
+    }
+
+    /// Waits for the end of a request without an answer.
+    pub async fn wait_done(mut self) -> Result<(), BackupError> {
+        match self.receive_frame().await?.0 {
+            WorkerFrame::Done => Ok(()),
+            other => Err(other.unexpected_error()),
+        }
+    }
+
+    pub async fn read_backup_list(&mut self) -> Result<Vec<Backup>, BackupError> {
+        match self.receive_frame().await?.0 {
+            WorkerFrame::Backups(backups) => Ok(backups),
+            other => Err(other.unexpected_error()),
+        }
+    }
+
+    pub async fn read_sizes(&mut self) -> Result<BTreeMap<String, u64>, BackupError> {
+        match self.receive_frame().await?.0 {
+            WorkerFrame::Sizes(sizes) => Ok(sizes),
+            other => Err(other.unexpected_error()),
+        }
+    }
+
+    /// The first part of the answer to [`WorkerRequest::Read`].
+    pub async fn read_manifest(&mut self) -> Result<BackupManifest, BackupError> {
+        let backup = self.read_backup_list().await?.pop();
+        let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
+        let (sizes, mut files) = (self.read_sizes().await?, BTreeMap::new());
+        let mut total_bytes = 0;
+        for _ in 0..=MAX_MANIFEST_FILES {
+            match self.receive_frame().await? {
+                (WorkerFrame::File(name), data) => {
+                    total_bytes += name.len() + data.len();
+                    files.insert(name, data);
+                }
+                (WorkerFrame::Done, _) => return Ok(BackupManifest { backup, sizes, files }),
+                (other, _) => return Err(other.unexpected_error()),
+            }
+            if total_bytes > MAX_MANIFEST_BYTES {
+                break;
+            }
+        }
+        Err(BackupError::Damaged(format!(
+            "beside its disks, the backup has more than {MAX_MANIFEST_FILES} files or {} MiB",
+            MAX_MANIFEST_BYTES >> 20
+        )))
+    }
+
+    /// The next block and its offset, after [`WorkerRequest::ReadDisk`].
+    pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, BackupError> {
+        match self.receive_frame().await? {
+            (WorkerFrame::Block(start), data) => Ok(Some((start, data))),
+            (WorkerFrame::Done, _) => Ok(None),
+            (other, _) => Err(other.unexpected_error()),
+        }
+    }
+
+    /// Returns a whole chunk, after [`WorkerRequest::Serve`].
+    pub async fn read_chunk(&mut self, disk: &str, start: u64) -> Result<Vec<u8>, BackupError> {
+        self.send(
+            &WorkerFrame::Chunk {
+                disk: disk.to_owned(),
+                start,
+            },
+            &[],
+        )
+        .await?;
+        let block = self.next_block().await?.filter(|(at, _)| *at == start);
+        let (_, mut data) = block.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
+        data.resize(plasmavmc_backup_protocol::CHUNK_BYTES as usize, 0);
+        Ok(data)
+    }
+
+    /// Ends a [`WorkerRequest::Write`].
+    pub async fn finish_backup(mut self) -> Result<Backup, BackupError> {
+        self.send(&WorkerFrame::Done, &[]).await?;
+        match self.receive_frame().await?.0 {
+            WorkerFrame::Saved(backup) => Ok(backup),
+            other => Err(other.unexpected_error()),
+        }
+    }
+}
+
+/// A repository chooses how much memory its key and its index take, so a worker gets only a part of the host's.
+fn memory_limit_mb() -> u64 {
+    (host_memory_mb("/proc/meminfo".as_ref()).unwrap_or(0) / 4).max(MIN_MEMORY_MB)
+}
+
+/// Only its cgroup ranks a worker behind the guests. Each request derives the key of its repository first, which takes
+/// half a second of a processor while a caller waits. With a nice value, that takes ten times as long on a busy host.
+fn worker_command(program: &Path) -> io::Result<Command> {
+    // It enters its sandbox itself, because that needs access to a target that may hang.
+    let setup = ChildSetup {
+        cgroup: cgroups::membership_file(true)?,
+        limits: vec![(Resource::Data, memory_limit_mb() << 20)],
+        is_job: true,
+        ..ChildSetup::default()
+    };
+    let mut command = Command::new(program);
+    setup.apply_to(command.as_std_mut());
+    Ok(command)
+}
+
+fn timeout_error() -> BackupError {
+    BackupError::Worker(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
+}
+
+async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+    loop {
+        match read_frame(output).await? {
+            (WorkerFrame::Alive, _) => {}
+            other => return Ok(other),
+        }
+    }
+}
+
+async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+    let read = async {
+        let line = answer::read_line(&mut *output, HEADER_LIMIT).await?.ok_or_else(|| {
+            let limit_mb = memory_limit_mb();
+            io::Error::other(format!(
+                "the process exited. It was killed, has crashed, or needs more than its {limit_mb} MiB of memory"
+            ))
+        })?;
+        let (frame, mut data) = WorkerFrame::parse_header(&line)?;
+        output.read_exact(&mut data).await?;
+        io::Result::Ok((frame, data))
+    };
+    match timeout(IDLE_TIMEOUT, read).await.map_err(|_| timeout_error())?? {
+        (WorkerFrame::Failed(error), _) => Err(error),
+        other => Ok(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_header_without_an_end_is_refused() {
+        let mut endless = BufReader::new(tokio::io::repeat(b'['));
+        let error = read_frame(&mut endless).await.unwrap_err();
+        assert!(error.to_string().contains("the answer has more than"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_manifest_with_too_many_files_is_refused() {
+        let backup = Backup {
+            id: String::new(),
+            vm: "00000000-0000-4000-8000-000000000001".parse().unwrap(),
+            name: String::new(),
+            plan: String::new(),
+            consistency: String::new(),
+            created_at_ms: 0,
+            data_bytes: 0,
+            added_bytes: 0,
+        };
+        for (count, fits) in [(MAX_MANIFEST_FILES, true), (MAX_MANIFEST_FILES + 1, false)] {
+            let mut frames = vec![
+                WorkerFrame::Backups(vec![backup.clone()]),
+                WorkerFrame::Sizes(BTreeMap::new()),
+            ];
+            frames.extend((0..count).map(|number| WorkerFrame::File(number.to_string())));
+            frames.push(WorkerFrame::Done);
+            let answer: Vec<u8> = frames
+                .iter()
+                .flat_map(|frame| frame.encode_header(&[]).unwrap())
+                .collect();
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), answer).unwrap();
+            let mut cat = Command::new("cat");
+            cat.arg(file.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut child = cat.kill_on_drop(true).spawn().unwrap();
+            let mut worker = BackupWorker {
+                input: child.stdin.take().unwrap(),
+                output: BufReader::new(child.stdout.take().unwrap()),
+                _child: child,
+            };
+            assert_eq!(worker.read_manifest().await.is_ok(), fits, "{count} files");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_worker_is_not_nicer_than_its_server() {
+        // Without arguments, it prints its own nice value.
+        let worker = worker_command(Path::new("nice")).unwrap().output().await.unwrap();
+        let server = Command::new("nice").output().await.unwrap();
+        assert!(worker.status.success(), "{worker:?}");
+        assert_eq!(worker.stdout, server.stdout);
+    }
+
+    #[tokio::test]
+    async fn a_worker_has_a_limit_of_memory() {
+        let mut command = worker_command(Path::new("sh")).unwrap();
+        let output = command.args(["-c", "ulimit -H -d"]).output().await.unwrap();
+        let limit_kb: u64 = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap();
+        assert_eq!(limit_kb, memory_limit_mb() << 10);
+    }
+}

@@ -1,0 +1,358 @@
+//! Volumes as RBD images, and their seals as RBD snapshots.
+//!
+//! ```text
+//!   VOLUME.VM              what the guest writes
+//!   VOLUME.VM@TAG          a seal
+//!   VOLUME.VM.next-TAG     about to replace the volume
+//!   VOLUME.VM.former-TAG   was the volume until that job; stays for an undo, and as long as it has seals
+//!   image-DIGEST@base      an image of the cluster
+//!   plasmavmc.VM           an object with the firmware state
+//! ```
+//! A revert makes a clone instead of a rollback. That takes no time, and a host that has lost the VM cannot destroy
+//! anything by finishing it late.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use crate::content::{DiskReader, DiskTools, DiskWriter};
+use crate::pools::ceph::{Ceph, CephError};
+use plasmavmc_core::snapshots::seals::TrustedSeals;
+use plasmavmc_kvm::argv::VmResources;
+use plasmavmc_kvm::images::DiskContent;
+use plasmavmc_kvm::images::layers::{NEXT_INFIX, is_tag};
+use plasmavmc_kvm::layers::{LayerChain, PreparedSeal};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
+use plasmavmc_types::{Disk, OperationId, VmId, Volume};
+
+use crate::pools::directory::DirectoryDriver;
+use crate::pools::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path, volume_path};
+
+const FORMER_INFIX: &str = ".former-";
+
+#[derive(Debug)]
+pub struct CephDriver {
+    pub ceph: Ceph,
+    /// For this host's copy of the firmware state.
+    pub files: DirectoryDriver,
+}
+
+/// `IMAGE` or `IMAGE@SNAPSHOT`.
+pub fn image_name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+pub fn firmware_object(vm: VmId) -> String {
+    format!("plasmavmc.{vm}")
+}
+
+impl CephDriver {
+    /// The volume, and the images that it was before.
+    async fn generations(&self, volume: &Path) -> Result<Vec<String>> {
+        let is_generation = |image: &String| image.split(FORMER_INFIX).next() == Some(image_name(volume));
+        Ok(self.ceph.images().await?.into_iter().filter(is_generation).collect())
+    }
+
+    /// The volumes of a VM that have an image with this suffix.
+    async fn volumes_with(&self, vm: VmId, infix: &str, tag: &str) -> Result<Vec<String>> {
+        let (images, suffix) = (self.ceph.images().await?, format!(".{vm}{infix}{tag}"));
+        let names = images.iter().filter_map(|image| image.strip_suffix(&suffix));
+        Ok(names.map(|name| format!("{name}.{vm}")).collect())
+    }
+
+    async fn trusted_seals(&self, volume: &Path, trusted: &TrustedSeals) -> Result<Vec<(OperationId, Seal)>> {
+        let mut found = Vec::new();
+        for image in self.generations(volume).await? {
+            for snapshot in self.ceph.snapshots(&image).await? {
+                let seal = Seal {
+                    volume: volume.to_owned(),
+                    path: volume.with_file_name(format!("{image}@{}", snapshot.name)),
+                    layers: Vec::new(),
+                    size_bytes: snapshot.size_bytes,
+                };
+                found.extend(trusted.tags.get(&snapshot.name).map(|id| (*id, seal)));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn size_bytes(&self, field: &str, path: &Path) -> Result<u64> {
+        let missing = || {
+            PreflightError::new(
+                field,
+                PreflightReason::Missing {
+                    path: self.display_path(path),
+                },
+            )
+        };
+        Ok(self.ceph.size_bytes(image_name(path)).await?.ok_or_else(missing)?)
+    }
+
+    fn display_path(&self, path: &Path) -> PathBuf {
+        format!("rbd:{}/{}", self.ceph.0.pool, image_name(path)).into()
+    }
+
+    async fn read_ranges(&self, disk: &Disk, resources: &VmResources, since: Option<&str>) -> Result<DiskReader> {
+        let ranges = self
+            .ceph
+            .changed_ranges(image_name(volume_path(disk, resources)?), disk.size_mb, since)
+            .await?;
+        Ok(DiskTools::open_ranges(disk, resources, &ranges).await?)
+    }
+}
+
+#[tonic::async_trait]
+impl PoolDriver for CephDriver {
+    async fn list(&self) -> Result<Vec<VolumeInfo>> {
+        let images = self.ceph.usage().await?;
+        let volume = |(name, size_bytes, _): &(String, u64, u64)| {
+            let (volume, vm) = Volume::from_file_name(&self.files.pool, name)?;
+            let parts = images.iter().filter(|(other, ..)| other.starts_with(name));
+            Some(VolumeInfo {
+                volume,
+                vm,
+                size_bytes: Some(*size_bytes),
+                used_bytes: parts.map(|(.., used_bytes)| used_bytes).sum(),
+            })
+        };
+        Ok(images.iter().filter_map(volume).collect())
+    }
+
+    async fn list_quickly(&self) -> Result<Vec<VolumeInfo>> {
+        let images = self.ceph.images().await?;
+        let volumes = images
+            .iter()
+            .filter_map(|name| Volume::from_file_name(&self.files.pool, name));
+        let unmeasured = |(volume, vm)| VolumeInfo {
+            volume,
+            vm,
+            size_bytes: None,
+            used_bytes: 0,
+        };
+        Ok(volumes.map(unmeasured).collect())
+    }
+
+    async fn exists(&self, volume: &Path) -> Result<bool> {
+        Ok(self.ceph.size_bytes(image_name(volume)).await?.is_some())
+    }
+
+    async fn check_unused(&self, volume: &Path) -> Result<()> {
+        if self.ceph.watchers(image_name(volume)).await?.is_empty() {
+            return Ok(());
+        }
+        let path = self.display_path(volume);
+        Err(PreflightError::new("it", PreflightReason::InUse { path }).into())
+    }
+
+    async fn create(&self, field: &str, disk: &Disk, resources: &VmResources) -> Result<()> {
+        let volume = volume_path(disk, resources)?;
+        if self.exists(volume).await? {
+            return Ok(());
+        }
+        // Under another name until it is complete.
+        let partial = format!("{}.new", image_name(volume));
+        self.ceph.remove(&partial).await?;
+        if let Some(image) = disk.backing.first() {
+            let field = format!("{field}.backing[0].location");
+            if resources.ceph(&image.location) != Some(&self.ceph.0) || !disk.has_cluster_image() {
+                return Err(PreflightError::new(field, PreflightReason::NotInCeph).into());
+            }
+            let (base, _) = resources.resolve_image(&field, &image.location)?;
+            self.ceph.clone_snapshot(image_name(base), &partial).await?;
+        } else {
+            self.ceph.create(&partial, disk.size_mb << 20).await?;
+        }
+        self.ceph.rename(&partial, image_name(volume)).await?;
+        self.grow(&format!("{field}.size_mb"), disk, resources).await
+    }
+
+    async fn grow(&self, field: &str, disk: &Disk, resources: &VmResources) -> Result<()> {
+        let volume = volume_path(disk, resources)?;
+        let (found_bytes, requested_bytes) = (self.size_bytes(field, volume).await?, disk.size_mb << 20);
+        if found_bytes > requested_bytes {
+            let path = self.display_path(volume);
+            let reason = PreflightReason::SizeMismatch {
+                path,
+                requested_bytes,
+                found_bytes,
+            };
+            return Err(PreflightError::new(field, reason).into());
+        }
+        if found_bytes < requested_bytes {
+            self.ceph.grow(image_name(volume), requested_bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        // Of several VMs that ask for a kept volume, only one gets it. Its former images follow.
+        if !self.exists(to).await? {
+            self.ceph.rename(image_name(from), image_name(to)).await?;
+        }
+        for image in self
+            .generations(from)
+            .await?
+            .iter()
+            .filter(|image| *image != image_name(from))
+        {
+            self.ceph
+                .rename(image, &image.replacen(image_name(from), image_name(to), 1))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, volume: &Path) -> Result<()> {
+        // The volume itself is last, so that it is listed until all is gone.
+        for image in self.generations(volume).await?.iter().rev() {
+            self.ceph.remove(image).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_vm(&self, vm: VmId) -> Result<()> {
+        let mark = format!(".{vm}");
+        for image in self
+            .ceph
+            .images()
+            .await?
+            .iter()
+            .rev()
+            .filter(|image| image.contains(&mark))
+        {
+            self.ceph.remove(image).await?;
+        }
+        self.ceph.remove_object(&firmware_object(vm)).await?;
+        self.files.remove_vm(vm).await
+    }
+
+    async fn seal_offline(&self, _: &Disk, volume: &Path, tag: &str) -> Result<()> {
+        Ok(self
+            .ceph
+            .create_snapshot(&format!("{}@{tag}", image_name(volume)))
+            .await?)
+    }
+
+    async fn prepare_seal(&self, open: &LayerChain, tag: &str) -> Result<PreparedSeal> {
+        Ok(open.prepare_internal_snapshot(tag).await?)
+    }
+
+    async fn seals(&self, volume: &Path, trusted: &TrustedSeals) -> Result<BTreeSet<OperationId>> {
+        Ok(self
+            .trusted_seals(volume, trusted)
+            .await?
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect())
+    }
+
+    async fn find_seal(&self, volume: &Path, trusted: &TrustedSeals, seal: OperationId) -> Result<Option<Seal>> {
+        let mut seals = self.trusted_seals(volume, trusted).await?.into_iter();
+        Ok(seals.find(|(id, _)| *id == seal).map(|(_, seal)| seal))
+    }
+
+    async fn prune(&self, volume: &Path, trusted: &TrustedSeals, jobs: &BTreeSet<String>) -> Result<()> {
+        for image in self.generations(volume).await? {
+            let former = image.split_once(FORMER_INFIX).map(|(_, tag)| tag);
+            if former.is_some_and(|tag| jobs.contains(tag)) {
+                continue;
+            }
+            // Snapshots with other names belong to Ceph's administrator.
+            let is_unused = |name: &String| is_tag(name) && !trusted.tags.contains_key(name);
+            let names = self
+                .ceph
+                .snapshots(&image)
+                .await?
+                .into_iter()
+                .map(|snapshot| snapshot.name);
+            let (unused, kept): (Vec<_>, Vec<_>) = names.partition(is_unused);
+            for name in unused {
+                self.ceph.remove_snapshot(&format!("{image}@{name}")).await?;
+            }
+            // Shrinking it would free space earlier. But `rbd du` of Ceph 16 then crashes, for the whole pool.
+            if former.is_some() && kept.is_empty() {
+                self.ceph.remove(&image).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_reader(&self, disk: &Disk, resources: &VmResources) -> Result<DiskReader> {
+        self.read_ranges(disk, resources, None).await
+    }
+
+    async fn open_changes(
+        &self,
+        disk: &Disk,
+        resources: &VmResources,
+        [base, seal]: [&Seal; 2],
+    ) -> Result<Option<DiskReader>> {
+        let [from, to] = [base, seal].map(|it| image_name(&it.path).split_once('@').unwrap_or_default());
+        if from.0 != to.0 {
+            return Ok(None);
+        }
+        self.read_ranges(disk, &seal.resources(disk, resources), Some(from.1))
+            .await
+            .map(Some)
+    }
+
+    async fn content(&self, disk: &Disk, resources: &VmResources, seal: Option<&Seal>) -> Result<DiskContent> {
+        let resources = seal.map_or_else(|| resources.clone(), |seal| seal.resources(disk, resources));
+        let size_bytes = self.size_bytes("disk", volume_path(disk, &resources)?).await?;
+        Ok(DiskContent::with_size(disk, &resources, size_bytes).await?)
+    }
+
+    async fn create_writer(&self, disk: &Disk, resources: &VmResources) -> Result<DiskWriter> {
+        self.ceph
+            .create(image_name(volume_path(disk, resources)?), disk.size_mb << 20)
+            .await?;
+        Ok(DiskTools::open_empty(disk, resources).await?)
+    }
+
+    async fn stage_seal(&self, seal: &Seal, tag: &str) -> Result<()> {
+        let next = staged_path(&seal.volume, tag);
+        Ok(self
+            .ceph
+            .clone_snapshot(image_name(&seal.path), image_name(&next))
+            .await?)
+    }
+
+    async fn has_replaced(&self, vm: VmId, tag: &str) -> Result<bool> {
+        Ok(!self.volumes_with(vm, FORMER_INFIX, tag).await?.is_empty())
+    }
+
+    async fn stage_replaced(&self, vm: VmId, replaced_by: &str, tag: &str) -> Result<()> {
+        for volume in self.volumes_with(vm, FORMER_INFIX, replaced_by).await? {
+            let snapshot = format!("{volume}{FORMER_INFIX}{replaced_by}@{replaced_by}");
+            self.ceph.create_snapshot(&snapshot).await?;
+            self.ceph
+                .clone_snapshot(&snapshot, &format!("{volume}{NEXT_INFIX}{tag}"))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn replace(&self, vm: VmId, tag: &str) -> Result<()> {
+        for volume in self.volumes_with(vm, NEXT_INFIX, tag).await? {
+            match self.ceph.rename(&volume, &format!("{volume}{FORMER_INFIX}{tag}")).await {
+                // The VM is new, or an earlier attempt has come this far.
+                Ok(()) | Err(CephError::NotFound(_) | CephError::Exists(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+            self.ceph.rename(&format!("{volume}{NEXT_INFIX}{tag}"), &volume).await?;
+        }
+        Ok(())
+    }
+
+    async fn list_staged(&self) -> Result<Vec<(PathBuf, String)>> {
+        let staged = |image: String| {
+            let (volume, tag) = image.split_once(NEXT_INFIX).filter(|(_, tag)| is_tag(tag))?;
+            Volume::from_file_name(&self.files.pool, volume)?;
+            Some((self.files.directory.join(&image), tag.to_owned()))
+        };
+        Ok(self.ceph.images().await?.into_iter().filter_map(staged).collect())
+    }
+
+    async fn remove_staged(&self, path: &Path) -> Result<()> {
+        Ok(self.ceph.remove(image_name(path)).await?)
+    }
+}

@@ -1,0 +1,3 @@
+//! Images, with the real qemu-img.
+
+mod import;

@@ -1,4 +1,0 @@
-//! Images and layers, with the real qemu-img.
-
-mod import;
-mod layers;
