@@ -183,6 +183,8 @@ pub struct LocalVmState {
     /// Set while the monitor of its machine does not respond, from the first check on. Of a frozen machine, only
     /// from when the guard has let its process continue.
     pub silence: Option<MonitorSilence>,
+    /// For how long a failed write has kept its guest paused.
+    pub halted_for_ms: u64,
     /// Whether its disks may grow.
     pub disk_space: VmSpaceStatus,
     /// The volumes that exist after this process created or removed some, and the attempt for which it did so.

@@ -20,6 +20,8 @@ use crate::vms::lifecycle::is_paused_by_user;
 const SLOW_SHUTDOWN_GRACE_MS: u64 = 30 * 60_000;
 /// The maximum time until a guest resumes after a replica has left the in-sync set.
 const REPLICA_DETACH_GRACE_MS: u64 = 2000;
+/// A replica whose disk hangs is dropped within a third of this. A longer pause is reported, whatever its cause.
+const MAX_HIDDEN_PAUSE_MS: u64 = 30_000;
 
 /// Returns the status update for the VM, if one is needed.
 pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
@@ -77,7 +79,8 @@ pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
 /// Whether a write failed because a replica is being detached. The guest resumes shortly, and no disk needs repair. If
 /// the local disk failed, the VM fails over to the replica, unless its HA policy forbids that.
 fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
-    let has_failed = machine.observed == MachinePhase::Paused(PauseCause::IoError);
+    let has_failed = machine.observed == MachinePhase::Paused(PauseCause::IoError)
+        && placed.context.local.halted_for_ms < MAX_HIDDEN_PAUSE_MS;
     let may_move = placed.record.value.spec().ha != HaPolicy::Off;
     let leaves = |copy: &Replica| match copy.state {
         ReplicaState::InSync => may_move,

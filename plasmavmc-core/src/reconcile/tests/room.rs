@@ -219,6 +219,14 @@ fn a_guest_that_waits_for_a_replica_does_not_count_as_paused() {
     }
 }
 
+#[test]
+fn a_guest_that_keeps_waiting_for_a_replica_is_reported_as_paused() {
+    let stalled = with_replicas(ReconcileFixture::running().seen(HALTED), &[1, 2]);
+    stalled
+        .local(|local| local.halted_for_ms = 30_000)
+        .written("report paused");
+}
+
 fn with_replicas(fixture: ReconcileFixture, in_sync_hosts: &[u32]) -> ReconcileFixture {
     let replica = plasmavmc_types::Replica {
         id: ReplicaEpoch::FIRST,

@@ -373,6 +373,7 @@ impl VmManager {
             guest,
             ready: ReadinessState::default(),
             silence: None,
+            halted_at: None,
             starts_paused,
             _state_watcher: Some(watching),
             agent_probe: None,

@@ -84,6 +84,7 @@ impl VmManager {
                 guest: ObservedGuest::default(),
                 ready: ReadinessState::default(),
                 silence: None,
+                halted_at: None,
                 starts_paused: false,
                 _state_watcher: None,
                 agent_probe: None,

@@ -29,6 +29,8 @@ pub struct TrackedMachine {
     pub guest: ObservedGuest,
     pub ready: ReadinessState,
     pub silence: Option<MonitorSilence>,
+    /// Since when a failed write has kept its guest paused.
+    pub halted_at: Option<Instant>,
     /// Its guest has to stay paused until it is resumed for the first time.
     pub starts_paused: bool,
     /// The task that watches its state.
@@ -45,6 +47,8 @@ impl TrackedMachine {
                 ready: self.ready.passed.clone(),
                 ..observe_machine(machine, self.process, &self.guest, self.starts_paused)
             };
+            let is_halted = self.state.qemu == Some(plasmavmc_types::QemuRunState::IoError);
+            self.halted_at = is_halted.then(|| self.halted_at.unwrap_or_else(Instant::now));
         }
     }
 }
@@ -128,6 +132,11 @@ impl VmEntry {
             claimed_attempt: self.claimed,
             launch_failure: self.launch_failed.clone(),
             is_storage_unresponsive: self.launch_failed.is_some() && storage.is_unresponsive(&self.locations),
+            halted_for_ms: self
+                .tracked
+                .as_ref()
+                .and_then(|it| it.halted_at)
+                .map_or(0, |at| at.elapsed().as_millis() as u64),
             silence: self.tracked.as_ref().and_then(|tracked| tracked.silence.clone()),
             disk_space,
             volumes: self.volumes.clone(),

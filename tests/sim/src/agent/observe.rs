@@ -151,6 +151,8 @@ impl World {
             launch_failure: entry.launch_failed.clone(),
             is_storage_unresponsive: false,
             silence: None,
+            // The checker finds a guest that stays paused.
+            halted_for_ms: 0,
             disk_space: self.disk_space_status(site, vm, view),
             volumes: entry.volumes.clone(),
             failed_changes: None,
