@@ -9,6 +9,7 @@
 //!   placement     which host a VM fits on, and why not the others
 //!   plan          what the controller does
 //!   reconcile     what a host does
+//!   disks         what the owner of a VM's disks does
 //!   session       the heartbeats and the lease of a host
 //!
 //!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access,
@@ -35,6 +36,7 @@ mod certificate_record;
 pub mod code;
 pub mod devices;
 pub mod disk_space;
+pub mod disks;
 pub mod environments;
 pub mod events;
 pub mod explain;

@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use plasmavmc_disks::content::DiskTools;
-use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
+use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk, layers};
-use plasmavmc_kvm::layers::{LayerChain, commit_seals, seal_offline};
+use plasmavmc_kvm::layers::{LayerChain, LayerError, commit_seals, seal_offline};
 use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_kvm::storage_daemon::export_locally;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
@@ -84,6 +84,17 @@ async fn start_unconfined_daemon(nodes: &[Value]) -> (Child, Qmp) {
     (daemon, connected.unwrap().qmp)
 }
 
+/// Merges the two sealed layers.
+async fn merge(chain: &LayerChain, layers: &[VolumeLayer]) -> Result<(), LayerError> {
+    let job = chain.copy_down(layers, 2, || false).await?.unwrap();
+    let flushed = chain.flush_merge(&job).await;
+    if flushed.is_ok() {
+        chain.finalize_merge().await?;
+    }
+    let left = chain.close_merge(&layers[2], flushed.is_err()).await?;
+    flushed.inspect(|()| assert_eq!(left.len(), layers.len() - 1))
+}
+
 /// The header of a layer can name any file of the pool, also a device.
 #[tokio::test]
 async fn a_daemon_that_merges_layers_opens_no_other_file_of_the_pool() {
@@ -102,7 +113,7 @@ async fn a_daemon_that_merges_layers_opens_no_other_file_of_the_pool() {
 
     let chain = LayerChain { qmp, disk, volume };
     let before = chain.recover().await.unwrap();
-    assert!(chain.merge(&before, 2, || false).await.unwrap());
+    merge(&chain, &before).await.unwrap();
     served.stop().await;
     io(&chain.volume, &["read -P 1 0 1M", "read -P 2 1M 1M"]);
 }
@@ -125,14 +136,14 @@ async fn a_merge_whose_flush_fails_keeps_both_layers_and_the_next_one_succeeds()
     let chain = LayerChain { qmp, disk, volume };
     let before = chain.recover().await.unwrap();
 
-    let error = chain.merge(&before, 2, || false).await.unwrap_err().to_string();
+    let error = merge(&chain, &before).await.unwrap_err().to_string();
     assert!(
         error.contains("the flush failed") && error.contains("Input/output error"),
         "{error}"
     );
     assert_eq!(chain.recover().await.unwrap(), before);
 
-    assert!(chain.merge(&before, 2, || false).await.unwrap());
+    merge(&chain, &before).await.unwrap();
     daemon.kill().await.unwrap();
     io(&chain.volume, &["read -P 1 0 8M", "read -P 2 16M 8M"]);
 }
@@ -210,7 +221,7 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
     // QEMU has merged two layers, and the files still have their old names.
     let upper = directory.path().join("upper");
     fs::hard_link(&before[1].path, &upper).unwrap();
-    assert!(chain.merge(&before, 2, || false).await.unwrap());
+    merge(&chain, &before).await.unwrap();
     let merged = chain.recover().await.unwrap();
     fs::rename(&before[1].path, &before[2].path).unwrap();
     fs::rename(&upper, &before[1].path).unwrap();

@@ -78,6 +78,13 @@ pub struct LayerChain {
 #[derive(Debug)]
 pub struct PreparedSeal(Value);
 
+/// A merge that has copied everything.
+#[derive(Debug)]
+pub struct OpenMerge {
+    options: Value,
+    target: File,
+}
+
 impl LayerChain {
     pub async fn run_volume_io<T: Send + 'static>(
         &self,
@@ -180,14 +187,14 @@ impl LayerChain {
         ))
     }
 
-    /// Merges the sealed layer above `layers[index]` into it. Cancels as soon as `should_cancel` returns true, which is
-    /// safe: the layer above still covers what has changed below. Returns whether the merge completed.
-    pub async fn merge(
+    /// Copies the sealed layer above `layers[index]` into it. `None`: `should_cancel` has returned true, which is safe,
+    /// because the layer above still covers what has changed below. [`Self::close_merge`] has to follow in any case.
+    pub async fn copy_down(
         &self,
         layers: &[VolumeLayer],
         index: usize,
         should_cancel: impl Fn() -> bool,
-    ) -> Result<bool, LayerError> {
+    ) -> Result<Option<OpenMerge>, LayerError> {
         let (Some(written), Some([_, upper, lower])) = (layers.first(), layers.get(index.wrapping_sub(2)..=index))
         else {
             return Err(LayerError::ChainMismatch(self.disk.name.clone()));
@@ -215,27 +222,30 @@ impl LayerChain {
             "auto-finalize": false,
             "auto-dismiss": false,
         });
-        let merged = async {
-            self.qmp.execute_io("block-commit", commit).await?;
-            if await_merge(&self.qmp, &self.disk.name, should_cancel).await? {
-                self.flush_merge_target(options, target).await?;
-                self.qmp.execute_io("job-finalize", json!({ "id": id })).await?;
-                await_merge(&self.qmp, &self.disk.name, || false).await?;
-            }
-            Ok(())
-        };
-        let merged: Result<(), LayerError> = merged.await;
-        // This cancels a job that was not finalized. The next one copies everything again.
+        self.qmp.execute_io("block-commit", commit).await?;
+        let is_copied = await_merge(&self.qmp, &self.disk.name, should_cancel).await?;
+        Ok(is_copied.then_some(OpenMerge { options, target }))
+    }
+
+    /// Lets QEMU drop the upper layer.
+    pub async fn finalize_merge(&self) -> Result<(), LayerError> {
+        let id = merge_job_id(&self.disk.name);
+        self.qmp.execute_io("job-finalize", json!({ "id": id })).await?;
+        await_merge(&self.qmp, &self.disk.name, || false).await.map(drop)
+    }
+
+    /// Renames the lower layer, or cancels a merge that was not finalized. The next one copies everything again.
+    pub async fn close_merge(&self, lower: &VolumeLayer, has_failed: bool) -> Result<Vec<VolumeLayer>, LayerError> {
         let left = self.recover().await;
-        if merged.is_err() {
+        if has_failed {
             let path = lower.path.clone();
             blocking_io(move || files::drop_page_cache(&path)).await?;
         }
-        merged?;
-        Ok(left?.len() < layers.len())
+        left
     }
 
-    async fn flush_merge_target(&self, mut options: Value, target: File) -> Result<(), LayerError> {
+    pub async fn flush_merge(&self, merge: &OpenMerge) -> Result<(), LayerError> {
+        let (mut options, target) = (merge.options.clone(), merge.target.try_clone()?);
         let failed = |error: &dyn std::error::Error| LayerError::MergeFailed {
             disk: self.disk.name.clone(),
             problem: format!(

@@ -100,6 +100,12 @@ pub struct ScrubReport {
     pub repaired_bytes: u64,
     /// Without those that were repaired.
     pub damaged_bytes: u64,
+    /// The disks in which it has found damaged data, also if that is repaired.
+    pub disks: BTreeSet<ShortName>,
+    /// Other replicas have other data here, and nothing shows which is right.
+    pub differing_bytes: u64,
+    /// Another scrub is due: a read has met damage since, or no replica could be asked for a repair.
+    pub is_outdated: bool,
     /// Why it could not read everything.
     pub error: Option<String>,
     /// The cause of that is in the files.

@@ -30,7 +30,7 @@ const UNUSED = {
 };
 /** Texts in the servers that look like reasons. */
 const NOT_REASONS =
-  /^(DEBIAN_FRONTEND|EACCES|HEALTH_\w+|NEEDRESTART_SUSPEND|OK|PATH|REACHABLE|UTC|VM|VM_RECORD|LC_ALL|PLASMAVMC_\w+)$/;
+  /^(DEBIAN_FRONTEND|EACCES|HEALTH_\w+|NEEDRESTART_SUSPEND|OK|PATH|REACHABLE|RUST_BACKTRACE|UTC|VM|VM_RECORD|LC_ALL|PLASMAVMC_\w+)$/;
 
 function sources(directory, pattern) {
   const names = readdirSync(directory, { recursive: true }).filter((name) => pattern.test(name));

@@ -147,9 +147,9 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Verify the disks of a replicated VM, and repair damage from the intact replica
+    /// Verify the disks of a VM, and repair damage from an intact replica
     ///
-    /// Each host reads its replica, including snapshots, and compares it with its checksums. The VM
+    /// Each host reads its copy, including snapshots, and compares it with its checksums. The VM
     /// keeps running. Hosts also do this by themselves every 30 days.
     #[command(after_help = "Example:\n  plasmavmc vm scrub web")]
     Scrub {

@@ -132,6 +132,27 @@ impl<'a> MigrationPlanner<'a> {
     }
 
     /// Makes the same checks as for a client.
+    /// A VM that reads a damaged replica and can migrate to an intact one, with its host.
+    pub fn escape_from_damage(&self, now_ms: u64) -> Option<(PlannedMigration<'a>, HostId)> {
+        const RETRY_AFTER_MS: u64 = 300_000;
+        let view = self.view;
+        active_vms(view).find_map(|(vm, record, from)| {
+            let id = record.id();
+            let hosts = crate::replicas::damage::intact_destinations(&ReplicaSet::for_vm(view, id)?);
+            let is_recent = |it: &Operation| it.vm() == Some(id) && now_ms.abs_diff(it.updated_at_ms) < RETRY_AFTER_MS;
+            // An operation that waits for a scrub shows its result first.
+            let may_begin = || {
+                crate::snapshots::disk_jobs(view, id).next().is_none()
+                    && !aborted_migrations(view).any(|it| is_recent(&it.value))
+            };
+            let mut hosts = hosts.into_iter().filter(|_| vm.migration.is_none() && may_begin());
+            Some((
+                hosts.find_map(|to| self.plan_migration(vm, record, Some(to)).ok())?,
+                from,
+            ))
+        })
+    }
+
     fn plan_migration(
         &self,
         vm: &VmView,

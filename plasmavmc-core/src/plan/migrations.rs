@@ -22,7 +22,8 @@ impl ControlPlanner<'_> {
         let planner = MigrationPlanner::new(&self.scheduler, &self.loads);
         let mut hosts = self.view.hosts.iter();
         let drains = hosts.find_map(|(id, host)| self.next_drain_action(&planner, *id, host));
-        let action = drains.or_else(|| self.next_balance_action(&planner));
+        let action = drains.or_else(|| self.next_escape_action(&planner));
+        let action = action.or_else(|| self.next_balance_action(&planner));
         let is_alone = |action: &ControlAction| action.vm.is_none() || self.actions.iter().all(|it| it.vm != action.vm);
         let action = action.filter(is_alone);
         self.actions.extend(action);
@@ -61,6 +62,17 @@ impl ControlPlanner<'_> {
             .then(|| self.migration_action(ControlActionKind::Drain, next, &why, cause))?;
         action.change = action.change.expect(Key::HostRecord(id), record.revision);
         Some(action)
+    }
+
+    fn next_escape_action(&self, planner: &MigrationPlanner<'_>) -> Option<ControlAction> {
+        let (planned, from) = planner.escape_from_damage(self.now_ms)?;
+        let why = format!("its replica on {} is damaged", self.view.host_name(from));
+        Some(self.migration_action(
+            ControlActionKind::Replicas,
+            planned,
+            &why,
+            "a damaged replica".to_owned(),
+        ))
     }
 
     /// Spreads the moves evenly over the hour, and waits while anything else migrates.

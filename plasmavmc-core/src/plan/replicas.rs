@@ -48,6 +48,14 @@ impl ControlPlanner<'_> {
                 let name = self.view.host_name(host);
                 let text = format!("its replica on {name} cannot be opened, so it is moved aside and rebuilt");
                 self.change_replicas(id, Some(host), change, text);
+            } else if let Some((host, change)) = damage::rebuild_damaged(&set, self.now_ms)
+                && scrub::requested_by(self.view, id).is_none()
+            {
+                let text = format!(
+                    "its replica on {} is damaged, so it is rebuilt",
+                    self.view.host_name(host)
+                );
+                self.change_replicas(id, Some(host), change, text);
             } else if leader::has_lost_primary(&set) {
                 self.replace_primary(&set, vm, record);
             } else if set.handover().is_some() {

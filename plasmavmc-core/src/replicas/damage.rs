@@ -1,11 +1,17 @@
-//! A replica that cannot be opened leaves the set. Its host moves its files aside, and a new replica is made.
+//! What happens to a replica that a scrub could not repair, while another one is intact.
+//!
+//! ```text
+//!   the guest runs on it     the VM migrates to the intact one first
+//!   it cannot be opened      it leaves the set, its host moves its files aside, and a new replica is made
+//!   it has damaged data      it leaves the set, and a resync replaces all its layers
+//! ```
 //!
 //! Must never: give up a replica unless an online host has another one of the set; take a replica from a guest that
 //! reads it.
 
-use plasmavmc_types::{HostId, Replica, ReplicaState};
+use plasmavmc_types::{HostId, Replica, ReplicaState, ScrubReport, VmId};
 
-use super::{ReplicaSet, leader};
+use super::{ReplicaSet, leader, record};
 use crate::problem::{BySubject, Problem};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
@@ -23,7 +29,39 @@ pub fn give_up_unreadable(set: &ReplicaSet<'_>, now_ms: u64) -> Option<(HostId, 
     unreadable.find_map(|host| Some((*host, give_up(set, *host, now_ms)?)))
 }
 
-/// The replicas that were given up within a day. The VM no longer needs them, but their drive may be failing.
+/// Whether a scrub has left damage on one host, another will not repair it, and none is known on the other host.
+fn is_worse(set: &ReplicaSet<'_>, damaged: HostId, intact: HostId) -> bool {
+    let is_outdated = |host| set.scrub_report(host).is_some_and(|it| it.is_outdated);
+    set.is_damaged(damaged) && !set.is_damaged(intact) && !is_outdated(damaged) && !is_outdated(intact)
+}
+
+/// The leader's step: lets a replica with damaged data resync. Its scrub report makes that replace everything.
+pub fn rebuild_damaged(set: &ReplicaSet<'_>, now_ms: u64) -> Option<(HostId, Transaction)> {
+    let primary = set.primary();
+    let is_busy = set.replicas.value.moving.is_some() || set.destination().is_some();
+    let mut others = set
+        .in_sync_except(primary)
+        .filter(|_| set.is_in_sync(primary) && !is_busy);
+    let host = others.find(|host| is_worse(set, *host, primary))?;
+    let write = record::request_resync(set, Transaction::new(), |other, _| other == host, now_ms)?;
+    Some((host, write))
+}
+
+/// The hosts to which a VM should migrate, because it reads a damaged replica.
+pub(crate) fn intact_destinations(set: &ReplicaSet<'_>) -> Vec<HostId> {
+    let others = set.in_sync_except(set.primary());
+    others.filter(|host| is_worse(set, set.primary(), *host)).collect()
+}
+
+/// Names the disks with damage, or else all, with their pools.
+pub(crate) fn describe_disks(view: &ClusterView, vm: VmId, report: &ScrubReport) -> String {
+    let disks = view.vm_record(vm).into_iter().flat_map(|it| &it.spec().disks);
+    let disks = disks.filter(|disk| report.disks.is_empty() || report.disks.contains(&disk.name));
+    let named = disks.filter_map(|disk| Some(format!("disk {} in pool {}", disk.name, disk.own_volume()?.pool)));
+    named.collect::<Vec<_>>().join(", ")
+}
+
+/// The replicas that were given up within a day, and those that differ. A drive may be failing.
 pub(crate) fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let mut found = BySubject::new();
     for set in view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm)) {
@@ -32,13 +70,26 @@ pub(crate) fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             let is_recent = now_ms.saturating_sub(report.finished_at_ms) < REPORT_FOR_MS;
             if report.is_unreadable && is_recent && set.scrub_report(*host).is_none() && !set.is_deleted() {
                 let text = format!(
-                    "the replica of VM {} on host {} could not be opened, and was given up: {}. Check the drives of \
-                     that host. Its files there end in .aside-1, and can be deleted once the VM is protected",
+                    "the replica of VM {} on host {} ({}) could not be opened, and was given up: {}. Check the drives of \
+                     that host. Its files there were moved aside. Once the VM is protected, delete them in the list of \
+                     volumes to get their space back",
                     view.vm_name(set.vm),
                     view.host_name(*host),
+                    describe_disks(view, set.vm, report),
                     report.error.as_deref().unwrap_or("its files are damaged")
                 );
                 found.insert(format!("scrub {} {host} true", set.vm), Problem::with_delay(0, text));
+            }
+            if report.differing_bytes > 0 && is_recent && *host == set.primary() && !set.is_deleted() {
+                let text = format!(
+                    "the replicas of VM {} differ in {} KiB, and nothing shows which is right. Both versions are kept, \
+                     and the guest reads that of host {}. A guest that changes its memory during a write can cause \
+                     this. If it grows, check the drives and the memory of its hosts",
+                    view.vm_name(set.vm),
+                    report.differing_bytes >> 10,
+                    view.host_name(*host)
+                );
+                found.insert(format!("scrub {} differs", set.vm), Problem::with_delay(0, text));
             }
         }
     }

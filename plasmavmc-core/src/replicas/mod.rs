@@ -173,6 +173,13 @@ impl<'a> ReplicaSet<'a> {
         hosts.any(|host| self.is_member(*host) && !self.is_unreadable(*host))
     }
 
+    /// The other hosts whose replicas may have the data for a repair, also if they are out of sync.
+    pub fn hosts_with_data_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
+        let replicas = self.replicas.value.replicas.iter();
+        let whole = replicas.filter(|(_, it)| !it.is_incomplete && it.state != ReplicaState::Diverged);
+        whole.map(|(at, _)| *at).filter(move |at| *at != host)
+    }
+
     /// The host that gets the disks, and then the VM, because the primary may not run it.
     pub fn handover(&self) -> Option<HostId> {
         self.replicas.value.handover
@@ -226,7 +233,7 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// The hosts with in-sync replicas, except `host`.
-    fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
+    pub(crate) fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
         self.set_members_except(host)
             .map(|(at, _)| at)
             .filter(|at| self.is_in_sync(*at))

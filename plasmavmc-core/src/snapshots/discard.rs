@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{HostId, ReplicaEpoch, ReplicaState, RestorePoints, ScrubReport};
+use plasmavmc_types::{HostId, ReplicaEpoch, ReplicaState, RestorePoints};
 
 use super::seals::TrustedSeals;
 use super::{edit_restore_points, restorable_snapshots, restore_points};
@@ -57,7 +57,9 @@ pub fn is_due(pools: &[ResyncSpace], discarded_ago_ms: Option<u64>) -> bool {
 pub fn give_up_data(set: &ReplicaSet<'_>, host: HostId, export: ReplicaEpoch) -> Option<Transaction> {
     let primary = set.primary();
     let is_primary_intact = set.is_in_sync(primary)
-        && !set.scrub_report(primary).is_some_and(ScrubReport::has_failed)
+        && !set
+            .scrub_report(primary)
+            .is_some_and(|it| it.has_failed() || it.is_outdated)
         && !set.is_restoring()
         && restore_points(set.view, set.vm).replacing.is_none();
     if !is_primary_intact || !set.replicates(primary, host) || leader::has_last_snapshot(set, host) {

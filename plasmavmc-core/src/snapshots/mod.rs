@@ -350,11 +350,11 @@ impl<'a> VmDisks<'a> {
                 Some(replaced) => self.check_has_replaced(&replaced),
                 None => find(self.view, self.id(), snapshot).map(drop),
             },
-            DiskTask::Scrub if !self.record.value.spec().is_replicated() => {
-                let message = format!("VM {name} has no replica: set its replicas to 2");
-                Err(failed_precondition("NOT_REPLICATED", message))
+            DiskTask::Scrub if !scrub::has_layers(self.view, self.record.value.spec()) => {
+                let message = format!("the disks of VM {name} are in Ceph, which scrubs them itself");
+                Err(failed_precondition("POOL_SCRUBS_ITSELF", message))
             }
-            DiskTask::Scrub if self.vm.replicas.is_none() => {
+            DiskTask::Scrub if self.record.value.spec().is_replicated() && self.vm.replicas.is_none() => {
                 let message = format!("VM {name} has no replica yet: scrub it when its replicas are in sync");
                 Err(failed_precondition("SCRUB_INCOMPLETE", message))
             }
@@ -424,6 +424,10 @@ impl<'a> VmDisks<'a> {
             points.replacing = Some(job);
             // These reports are about the old files.
             points.scrubs.retain(|_, report| !report.is_unreadable);
+            points
+                .scrubs
+                .values_mut()
+                .for_each(|it| it.is_outdated |= it.has_damage());
             note_rollback(points, self.record.value.spec(), job);
             // The last whole disks are worth more than those of an unfinished live restore.
             let is_restore = disk_jobs(self.view, self.id())
@@ -462,16 +466,9 @@ fn jobs_conflict(one: &DiskTask, other: &DiskTask) -> bool {
             DiskTask::Revert { .. } | DiskTask::Restore { .. } | DiskTask::Move { .. }
         )
     };
-    // A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
-    let only_reads = |work: &DiskTask| {
-        matches!(
-            work,
-            DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export | DiskTask::Scrub
-        )
-    };
     let is_same =
         std::mem::discriminant(one) == std::mem::discriminant(other) && one.backup_target() == other.backup_target();
-    is_same || replaces(one) && !only_reads(other) || replaces(other) && !only_reads(one)
+    is_same || replaces(one) && !other.only_reads() || replaces(other) && !one.only_reads()
 }
 
 /// Gives a Windows guest a new generation id, by which a domain controller learns that it has lost changes.

@@ -1,6 +1,8 @@
-//! When a host verifies its replica against its checksums, and what users are told about the result.
+//! When a host verifies its copy of a VM's disks against its checksums, and what users are told about the result.
 
-use plasmavmc_types::{HostId, OperationId, ScrubReport, VmId};
+use std::collections::BTreeMap;
+
+use plasmavmc_types::{DiskFormat, DiskTask, HostId, OperationId, ScrubReport, ShortName, VmId, VmSpec};
 
 use super::{disk_jobs, edit_restore_points};
 use crate::problem::{BySubject, Problem};
@@ -11,6 +13,20 @@ use crate::vms::lifecycle::Rejection;
 
 pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
 const DAY_MS: u64 = 24 * 3_600_000;
+/// Between two attempts to repair the same damage.
+const RETRY_AFTER_MS: u64 = 60_000;
+
+/// Whether one of a VM's disks can have layers, and so checksums.
+pub fn has_layers(view: &ClusterView, spec: &VmSpec) -> bool {
+    let disks = spec.disks.iter().filter(|disk| disk.format == DiskFormat::Qcow2);
+    disks
+        .filter_map(|disk| disk.own_volume())
+        .any(|it| view.pool_capabilities(&it.pool).has_layers)
+}
+
+pub(crate) fn has_operation(view: &ClusterView, vm: VmId) -> bool {
+    disk_jobs(view, vm).any(|(_, work)| *work == DiskTask::Scrub)
+}
 
 /// The operation that waits for all replicas to be scrubbed.
 pub fn requested_by(view: &ClusterView, vm: VmId) -> Option<OperationId> {
@@ -18,29 +34,110 @@ pub fn requested_by(view: &ClusterView, vm: VmId) -> Option<OperationId> {
     request.filter(|id| disk_jobs(view, vm).any(|(job, _)| job.id == *id))
 }
 
-/// An empty report, if this host should scrub now. With `interval_days` 0, it does so only on request.
-pub fn due_scrub(set: &ReplicaSet<'_>, host: HostId, interval_days: u32, now_ms: u64) -> Option<ScrubReport> {
-    let record = set
-        .view
-        .vm_record(set.vm)
-        .filter(|record| record.spec().is_replicated())?;
-    let last = set.scrub_report(host);
-    let job = requested_by(set.view, set.vm);
-    // The host with the intact data may have been offline, and a restore replaces the damaged data.
-    let days = if last.is_some_and(ScrubReport::has_failed) {
-        interval_days.min(1)
-    } else {
-        interval_days
+/// The last scrub of the files that this host has. Without replicas, they move with the VM.
+pub fn last_report(view: &ClusterView, vm: VmId, host: HostId) -> Option<&ScrubReport> {
+    if let Some(set) = ReplicaSet::for_vm(view, vm) {
+        return set.scrub_report(host);
+    }
+    let vm = view.vms.get(&vm).filter(|vm| vm.host() == Some(host))?;
+    let reports = vm.restore_points.as_ref()?.value.scrubs.iter();
+    let own = reports.filter(|(at, report)| **at == host || report.replica.is_none());
+    own.map(|(_, report)| report).max_by_key(|report| report.finished_at_ms)
+}
+
+/// A report about the files that this host has.
+pub(crate) fn empty_report(view: &ClusterView, vm: VmId, host: HostId) -> Option<ScrubReport> {
+    let replica = match ReplicaSet::for_vm(view, vm) {
+        Some(set) => Some(set.replica(host)?.id),
+        None => None,
     };
-    let age_ms = now_ms.saturating_sub(last.map_or(record.created_at_ms(), |last| last.finished_at_ms));
+    Some(ScrubReport {
+        replica,
+        ..ScrubReport::default()
+    })
+}
+
+/// Whether the time for a scrub has come. With `interval_days` 0, it never does.
+pub fn is_scheduled(view: &ClusterView, vm: VmId, host: HostId, interval_days: u32, now_ms: u64) -> bool {
+    let Some(record) = view.vm_record(vm).filter(|record| has_layers(view, record.spec())) else {
+        return false;
+    };
+    let last = last_report(view, vm, host);
+    // The guest may have overwritten the damaged data.
+    let days = match last.is_some_and(ScrubReport::has_failed) {
+        true => interval_days.min(1),
+        false => interval_days,
+    };
+    let last_ms = last.map_or(0, |last| last.finished_at_ms).max(record.created_at_ms());
+    days > 0 && now_ms.saturating_sub(last_ms) >= u64::from(days) * DAY_MS
+}
+
+/// An empty report, if this host should scrub now.
+pub fn due_scrub(view: &ClusterView, vm: VmId, host: HostId, interval_days: u32, now_ms: u64) -> Option<ScrubReport> {
+    let last = last_report(view, vm, host);
+    let job = requested_by(view, vm);
+    let may_do_better = |last: &ScrubReport| {
+        let are_online = |set: ReplicaSet<'_>| set.hosts_with_data_except(host).all(|it| set.has_open_session(it));
+        !last.has_damage()
+            || ReplicaSet::for_vm(view, vm).is_none_or(are_online)
+                && now_ms.abs_diff(last.finished_at_ms) >= RETRY_AFTER_MS
+    };
     let is_due = match job {
         Some(_) => last.is_none_or(|last| last.job != job),
-        None => days > 0 && age_ms >= u64::from(days) * DAY_MS,
+        None => {
+            is_scheduled(view, vm, host, interval_days, now_ms)
+                || last.is_some_and(|last| last.is_outdated && may_do_better(last))
+        }
     };
-    is_due.then_some(ScrubReport {
-        replica: Some(set.replica(host)?.id),
-        job,
-        ..ScrubReport::default()
+    let report = empty_report(view, vm, host).filter(|_| is_due)?;
+    Some(ScrubReport { job, ..report })
+}
+
+/// Stores how far the scrub of a host has come, or its result.
+pub fn record(
+    view: &ClusterView,
+    vm: VmId,
+    host: HostId,
+    report: &ScrubReport,
+    is_finished: bool,
+) -> Option<Transaction> {
+    edit_restore_points(view, vm, |points| {
+        points.scrub_progress.insert(host, report.checked_bytes);
+        points.scrubs.extend(is_finished.then(|| (host, report.clone())));
+    })
+}
+
+/// Records that a read has met damage on this host, which makes a scrub due. `None`: that is known.
+pub fn note_damage(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transaction> {
+    let last = last_report(view, vm, host);
+    if last.is_some_and(|last| last.has_damage() || last.is_outdated) {
+        return None;
+    }
+    let mut report = last.cloned().or_else(|| empty_report(view, vm, host))?;
+    report.is_outdated = true;
+    edit_restore_points(view, vm, |points| {
+        points.scrubs.retain(|_, other| other.replica.is_some());
+        points.scrubs.insert(host, report);
+    })
+}
+
+/// Precedes a change of a sealed layer's checksums. A backup may have read what was wrong there, so the next one
+/// reads everything.
+pub fn note_wrong_checksums(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transaction> {
+    let report = last_report(view, vm, host)
+        .cloned()
+        .or_else(|| empty_report(view, vm, host));
+    edit_restore_points(view, vm, |points| {
+        super::space::release_backup_bases(points);
+        points.scrubs.extend(report.map(|it| {
+            (
+                host,
+                ScrubReport {
+                    is_outdated: true,
+                    ..it
+                },
+            )
+        }));
     })
 }
 
@@ -59,10 +156,28 @@ pub fn record_rebuild(view: &ClusterView, vm: VmId, host: HostId, bytes: u64) ->
                 damaged_bytes: 0,
                 error: None,
                 is_unreadable: false,
-                ..*report
+                is_outdated: false,
+                ..report.clone()
             }
         });
     })
+}
+
+/// Records that a resync has brought damaged data in these disks, so that the replica does not count as a better one.
+pub fn record_lost(
+    view: &ClusterView,
+    vm: VmId,
+    host: HostId,
+    lost: &BTreeMap<ShortName, u64>,
+    now_ms: u64,
+) -> Option<Transaction> {
+    let report = ScrubReport {
+        finished_at_ms: now_ms,
+        damaged_bytes: Some(lost.values().sum()).filter(|bytes| *bytes > 0)?,
+        disks: lost.keys().cloned().collect(),
+        ..empty_report(view, vm, host)?
+    };
+    edit_restore_points(view, vm, |points| drop(points.scrubs.insert(host, report)))
 }
 
 /// The primary's step if it is to start the VM, has no QEMU, and finds that its files are missing or damaged.
@@ -79,47 +194,44 @@ pub fn give_up_own_replica(set: &ReplicaSet<'_>, why: &str, now_ms: u64) -> Opti
     Some(set.expect_sessions(damage::give_up(set, host, now_ms)?.merge(noted), [host]))
 }
 
-/// `None` until all replicas that are in sync have reported.
+/// The hosts that have a copy of the disks.
+fn hosts_with_disks(view: &ClusterView, vm: VmId) -> Vec<HostId> {
+    match ReplicaSet::for_vm(view, vm) {
+        Some(set) => set.replicas.value.replicas.keys().copied().collect(),
+        None => Vec::from_iter(view.vms.get(&vm).and_then(|vm| vm.host())),
+    }
+}
+
+/// `None` until all hosts that can have reported.
 pub fn outcome(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Result<String, Rejection>> {
     let failed = |reason, message| Some(Err(super::failed_precondition(reason, message)));
-    let Some(set) = ReplicaSet::for_vm(view, vm)
-        .filter(|set| !set.is_deleted() && set.spec().is_some_and(|spec| spec.is_replicated()))
-    else {
-        return failed(
-            "NOT_REPLICATED",
-            "the VM has no replica: set its replicas to 2".to_owned(),
-        );
-    };
-    let hosts = || set.replicas.value.replicas.keys().copied();
-    let result_of = |host| {
-        let result = match set.scrub_report(host).filter(|report| report.job == Some(job)) {
+    if let Err(rejection) = super::VmDisks::for_vm(view, vm) {
+        return Some(Err(rejection));
+    }
+    let (set, hosts) = (ReplicaSet::for_vm(view, vm), hosts_with_disks(view, vm));
+    let report_of = |host: &HostId| last_report(view, vm, *host).filter(|report| report.job == Some(job));
+    let result_of = |host: &HostId| {
+        let result = match report_of(host) {
             Some(report) => describe(report),
-            None if set.is_in_sync(host) => return None,
+            None if set.is_none_or(|set| set.is_in_sync(*host)) => return None,
             None => "skipped, not in sync".to_owned(),
         };
-        Some(format!("{}: {result}", view.host_name(host)))
+        Some(format!("{}: {result}", view.host_name(*host)))
     };
-    let mut results = hosts().map(result_of).collect::<Option<Vec<_>>>()?;
+    let mut results = hosts.iter().map(result_of).collect::<Option<Vec<_>>>()?;
     results.sort();
     let text = results.join("; ");
-    if hosts().any(|host| set.is_damaged(host)) {
-        return failed("DISK_DAMAGED", format!("{text}. {}", remedy(&set)));
+    let reports = || hosts.iter().filter_map(|host| last_report(view, vm, *host));
+    if reports().any(ScrubReport::has_damage) {
+        return failed("DISK_DAMAGED", format!("{text}. {}", remedy(view, vm)));
     }
-    if hosts().any(|host| set.scrub_report(host).is_some_and(|report| report.has_failed())) {
+    if reports().any(ScrubReport::has_failed) {
         return failed("DISKS_FAIL", text);
     }
-    let is_skipped = |host| set.scrub_report(host).is_none_or(|report| report.job != Some(job));
-    if set
-        .replicas
-        .value
-        .replicas
-        .iter()
-        .any(|(host, replica)| !replica.is_surplus && is_skipped(*host))
-    {
-        return failed(
-            "SCRUB_INCOMPLETE",
-            format!("{text}. Scrub the VM again when all replicas are in sync"),
-        );
+    let is_surplus = |host: &HostId| set.and_then(|set| set.replica(*host)).is_some_and(|it| it.is_surplus);
+    if hosts.iter().any(|host| report_of(host).is_none() && !is_surplus(host)) {
+        let message = format!("{text}. Scrub the VM again when all replicas are in sync");
+        return failed("SCRUB_INCOMPLETE", message);
     }
     Some(Ok(text))
 }
@@ -136,6 +248,12 @@ fn describe(report: &ScrubReport) -> String {
     if report.damaged_bytes > 0 {
         parts.push(format!("{} KiB damaged and not repaired", report.damaged_bytes >> 10));
     }
+    if report.differing_bytes > 0 {
+        let size_kb = report.differing_bytes >> 10;
+        parts.push(format!(
+            "{size_kb} KiB differ from another replica, and both versions are kept"
+        ));
+    }
     parts.extend(report.error.as_ref().map(|error| format!("not finished: {error}")));
     if parts.len() == 1 {
         parts.push("no damage".to_owned());
@@ -143,48 +261,53 @@ fn describe(report: &ScrubReport) -> String {
     parts.join(", ")
 }
 
-/// What to do about a replica with damage.
-fn remedy(set: &ReplicaSet<'_>) -> &'static str {
-    let is_intact = |host: &HostId| set.is_in_sync(*host) && !set.is_damaged(*host);
-    if set.replicas.value.replicas.keys().any(is_intact) {
-        "Scrub the VM again. If the damage stays, migrate it to the intact replica, and set its replicas to 1 and then to 2"
-    } else {
-        "Scrub the VM again when an intact replica is in sync, or after you have restored a backup"
+/// What happens to a VM with damage that is not repaired, or what a person can do.
+fn remedy(view: &ClusterView, vm: VmId) -> String {
+    let set = ReplicaSet::for_vm(view, vm);
+    let is_intact = |host: HostId| set.is_some_and(|set| set.is_member(host) && !set.is_damaged(host));
+    if hosts_with_disks(view, vm).into_iter().any(is_intact) {
+        return "The damaged replica is rebuilt from the intact one. If the VM runs on it and cannot migrate there by \
+                itself, stop it and migrate it"
+            .to_owned();
+    }
+    format!("No intact copy of that data is in sync. {}", backup_remedy(view, vm))
+}
+
+/// A backup verifies what it reads, so the last one that has succeeded is good.
+pub fn backup_remedy(view: &ClusterView, vm: VmId) -> String {
+    let backups = super::restore_points(view, vm).backups.into_iter();
+    let backups = backups.filter_map(|(target, state)| Some((state.last?, target)));
+    match backups.max_by_key(|(last, _)| last.created_at_ms) {
+        Some((last, target)) => format!(
+            "The last good backup is {} in target {target}: restore it, or only \
+             the files that the guest cannot read",
+            last.id.get(..8).unwrap_or(&last.id)
+        ),
+        None => "The VM has no backup. Save what its guest can still read".to_owned(),
     }
 }
 
 pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
     let mut found = BySubject::new();
-    for set in view
-        .vms
-        .keys()
-        .filter_map(|vm| ReplicaSet::for_vm(view, *vm))
-        .filter(|set| !set.is_deleted())
-    {
-        for host in set.replicas.value.replicas.keys() {
-            let Some(report) = set
-                .scrub_report(*host)
-                .filter(|it| it.has_failed() || it.repaired_bytes > 0)
-            else {
+    for vm in view.vm_records().filter(|it| !it.is_deleted()).map(|it| it.id()) {
+        for host in hosts_with_disks(view, vm) {
+            let report = last_report(view, vm, host);
+            let Some(report) = report.filter(|it| it.has_failed() || it.repaired_bytes > 0) else {
                 continue;
             };
-            let remedy = if report.is_unreadable && set.has_readable_member() {
-                "This replica is rebuilt by itself once the VM does not run on it: migrate the VM if it does"
-            } else if report.has_damage() {
-                remedy(&set)
-            } else {
-                "Check the drives of that host. The next clean scrub clears this"
+            let remedy = match report.has_damage() {
+                true => remedy(view, vm),
+                false => "Check the drives of that host. The next clean scrub clears this".to_owned(),
             };
             let text = format!(
-                "a scrub found a problem in the disks of VM {} on host {}: {}. {remedy}",
-                view.vm_name(set.vm),
-                view.host_name(*host),
+                "a scrub found a problem in the disks of VM {} on host {} ({}): {}. {remedy}",
+                view.vm_name(vm),
+                view.host_name(host),
+                damage::describe_disks(view, vm, report),
                 describe(report)
             );
-            found.insert(
-                format!("scrub {} {host} {}", set.vm, report.has_damage()),
-                Problem::with_delay(0, text),
-            );
+            let subject = format!("scrub {vm} {host} {}", report.has_damage());
+            found.insert(subject, Problem::with_delay(0, text));
         }
     }
     found

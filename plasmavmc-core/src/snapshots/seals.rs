@@ -40,6 +40,8 @@ pub enum SealPurpose {
     Backup,
     Export,
     Checkpoint,
+    /// A checkpoint that is of use without the replicas, too: only sealed data has checksums.
+    Scrub,
     /// To be copied to another pool.
     Move,
     /// To be sent to this host.
@@ -54,7 +56,7 @@ impl SealPurpose {
 
     /// Whether the in-sync replicas seal at the same moment.
     pub fn includes_replicas(self) -> bool {
-        matches!(self, Self::Snapshot | Self::Backup | Self::Checkpoint)
+        !matches!(self, Self::Move | Self::Resync(_))
     }
 }
 

@@ -72,14 +72,19 @@ pub enum Pins {
     All,
 }
 
+/// The next backups read the whole disks.
+pub(super) fn release_backup_bases(points: &mut RestorePoints) {
+    for last in points.backups.values_mut().filter_map(|state| state.last.as_mut()) {
+        last.volumes.clear();
+    }
+}
+
 impl Pins {
     /// What is cheaper to lose comes first.
     pub const IN_ORDER: [Self; 2] = [Self::BackupBases, Self::All];
 
     fn remove_from(self, points: &mut RestorePoints, set: Option<ReplicaSet<'_>>) {
-        for last in points.backups.values_mut().filter_map(|state| state.last.as_mut()) {
-            last.volumes.clear();
-        }
+        release_backup_bases(points);
         if let Some(set) = set.filter(|_| self == Self::All) {
             // The primary's own checkpoint is of use only after a failover.
             let has_replica = set.set_members_except(set.primary()).next().is_some();

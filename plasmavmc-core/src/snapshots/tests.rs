@@ -382,9 +382,9 @@ fn a_revert_to_undo_is_refused_if_its_disks_stayed_on_another_host() {
 }
 
 #[test]
-fn a_scrub_without_a_replica_is_refused() {
+fn a_scrub_needs_no_replica_but_waits_for_one_that_is_asked_for() {
     let single = with_disk(Cluster::with_hosts(2), 1, 1);
-    assert_eq!(refusal_of(&single, &DiskTask::Scrub).unwrap().reason, "NOT_REPLICATED");
+    assert!(refusal_of(&single, &DiskTask::Scrub).is_none());
     let mut replicated = single.with_custom_vm(1, |fields| (fields.disks, fields.replicas) = (vec![disk("root")], 2));
     let early = refusal_of(&replicated, &DiskTask::Scrub).unwrap();
     assert_eq!(early.reason, "SCRUB_INCOMPLETE");

@@ -38,6 +38,13 @@ impl LayerTree {
         chain
     }
 
+    /// The sealed layers that can be opened. Each comes after its backing layers.
+    pub fn sealed_tags(&self) -> Vec<&str> {
+        let tags = self.0.keys().map(|tag| (self.chain(tag).len(), tag.as_str()));
+        let sorted: BTreeSet<_> = tags.filter(|(depth, tag)| *depth > 0 && *tag != ACTIVE).collect();
+        sorted.into_iter().map(|(_, tag)| tag).collect()
+    }
+
     /// The tag under which a seal can be read here.
     pub fn find<'a>(&self, trusted: &'a TrustedSeals, seal: OperationId) -> Option<&'a str> {
         let mut tags = trusted.tags.iter().filter(|(_, id)| **id == seal);

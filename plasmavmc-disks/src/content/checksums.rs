@@ -9,11 +9,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_core::disks::compare::{DISCARDED, LOST};
+use plasmavmc_core::disks::{CLUSTER_BYTES, Checksums, Table};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
@@ -26,22 +28,18 @@ use rustix::io::Errno;
 use super::{DiskTools, without_backing};
 use plasmavmc_kvm::storage_daemon::{LocalExport, ReplicaError, export_locally};
 
-pub const CLUSTER_BYTES: u64 = 64 << 10;
 /// One read has at most so many clusters.
 const RUN_CLUSTERS: usize = 32;
 const ENTRY_BYTES: u64 = 8;
-/// The table is read in pages. The first one has only the cluster up to which it is recorded.
+/// The table is read in pages. The first one begins with the cluster up to which it is recorded.
 const PAGE_BYTES: u64 = 4096;
 const PAGE_CLUSTERS: u64 = PAGE_BYTES / ENTRY_BYTES;
 const COMPLETE: u64 = u64::MAX;
-/// The entry of a cluster that was discarded. Checksums are odd, and 0 is no entry.
-const DISCARDED: u64 = 2;
+/// Where the first page says whether other hosts have the same entries.
+const COMPARED_OFFSET: u64 = 8;
 /// An interruption repeats at most so many reads.
 const SAVE_AFTER_READS: usize = 128;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1800);
-
-/// By the number of the cluster.
-pub type Checksums = BTreeMap<u64, u64>;
 
 pub fn checksum(cluster: &[u8]) -> u64 {
     let mut hash = [0; 8];
@@ -63,7 +61,81 @@ impl ChecksumTable {
     }
 
     fn open(&self) -> io::Result<File> {
+        if !self.0.try_exists()? {
+            pool_fs::create_dir_all(self.0.parent().unwrap_or(&self.0), 0o777)?;
+        }
         pool_fs::open_or_create(&self.0, 0o600)
+    }
+
+    /// Has the entries of the layer below, while [`Self::absorb`] is under way.
+    fn merging(&self) -> Self {
+        Self(self.0.with_added_extension("merging"))
+    }
+
+    pub fn remove(&self) -> io::Result<()> {
+        layers::remove_if_exists(&self.merging().0)?;
+        layers::remove_if_exists(&self.0)
+    }
+
+    /// `None` unless it is complete.
+    pub fn state(&self) -> io::Result<Option<Table>> {
+        if !self.is_complete()? {
+            return Ok(None);
+        }
+        let (file, mut mark) = (pool_fs::open(&self.0)?, [0]);
+        file.read_at(&mut mark, COMPARED_OFFSET)?;
+        Ok(Some(Table {
+            id: file.metadata()?.ino(),
+            is_compared: mark == [1],
+        }))
+    }
+
+    /// Ends a comparison, after which these clusters have new entries.
+    pub fn mark_compared(&self, entries: &[(u64, u64)]) -> io::Result<()> {
+        if !entries.is_empty() {
+            self.write_durably(entries)?;
+        }
+        self.open()?.write_all_at(&[1], COMPARED_OFFSET)
+    }
+
+    pub fn write_durably(&self, entries: &[(u64, u64)]) -> io::Result<()> {
+        self.write(entries)?;
+        self.open()?.sync_data()?;
+        layers::sync_parent(&self.0)
+    }
+
+    /// The complete tables of adjacent layers, newest first. It begins at the bottom, so that entries which a merge moves
+    /// up meanwhile are in one of the files, or else that of their layer is left out.
+    pub fn open_chain(tables: &[Self]) -> io::Result<Vec<Option<File>>> {
+        let mut files = VecDeque::<Option<File>>::new();
+        for table in tables.iter().rev() {
+            if table.merging().0.try_exists()? {
+                files.iter_mut().take(1).for_each(|lower| *lower = None);
+            }
+            files.push_front(table.is_complete()?.then(|| pool_fs::open(&table.0)).transpose()?);
+        }
+        Ok(files.into())
+    }
+
+    /// The entries that it has for these sorted clusters, if it exists.
+    pub async fn entries(&self, clusters: Vec<u64>) -> io::Result<Checksums> {
+        self.run_io(move |table| match table.0.try_exists()? {
+            true => Expected(vec![Source::Table(pool_fs::open(&table.0)?)]).entries(&clusters),
+            false => Ok(Checksums::new()),
+        })
+        .await
+    }
+
+    /// The next entries from this cluster on, at most so many.
+    pub fn read_many(&self, mut cluster: u64, limit: usize) -> io::Result<Checksums> {
+        let mut entries = Checksums::new();
+        while entries.len() + PAGE_CLUSTERS as usize <= limit
+            && let page @ [.., (last, _)] = self.read_from(cluster)?.as_slice()
+        {
+            entries.extend(page.iter().copied());
+            cluster = last + 1;
+        }
+        Ok(entries)
     }
 
     fn recorded_until(&self) -> io::Result<u64> {
@@ -74,7 +146,7 @@ impl ChecksumTable {
         Ok(u64::from_le_bytes(header))
     }
 
-    pub fn is_complete(&self) -> io::Result<bool> {
+    fn is_complete(&self) -> io::Result<bool> {
         Ok(self.recorded_until()? == COMPLETE)
     }
 
@@ -118,27 +190,117 @@ impl ChecksumTable {
     /// Takes the entries of the layer below, before the two are merged. That layer is left with none, because the merge
     /// changes it. This can be repeated, and works in the lower table, which is usually much larger.
     pub fn absorb(&self, lower: &Self) -> io::Result<()> {
-        let merged = Self(self.0.with_added_extension("merging"));
-        if !merged.0.try_exists()? {
-            if !self.is_complete()? || !lower.is_complete()? {
-                return [self, lower]
-                    .iter()
-                    .try_for_each(|table| layers::remove_if_exists(&table.0));
-            }
-            if lower.read_from(0)?.is_empty() {
-                return Ok(());
-            }
-            pool_fs::rename(&lower.0, &merged.0)?;
+        // Either may have been interrupted in this before.
+        lower.finish_absorbing()?;
+        if self.finish_absorbing()? && !lower.0.try_exists()? {
+            lower.save_progress(COMPLETE)?;
         }
-        layers::remove_if_exists(&lower.0)?;
-        lower.save_progress(COMPLETE)?;
+        if !self.is_complete()? || !lower.is_complete()? {
+            return [self, lower].into_iter().try_for_each(Self::remove);
+        }
+        if !lower.read_from(0)?.is_empty() {
+            pool_fs::rename(&lower.0, &self.merging().0)?;
+            lower.save_progress(COMPLETE)?;
+            self.finish_absorbing()?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether there was something to finish.
+    fn finish_absorbing(&self) -> io::Result<bool> {
+        let merged = self.merging();
+        if !merged.0.try_exists()? {
+            return Ok(false);
+        }
+        self.copy_to(&merged)?;
+        if !self.state()?.is_some_and(|it| it.is_compared) {
+            merged.open()?.write_all_at(&[0], COMPARED_OFFSET)?;
+        }
+        layers::rename_durably(&merged.0, &self.0).map(|()| true)
+    }
+
+    /// Adds all entries to another table, which is then complete.
+    pub fn copy_to(&self, other: &Self) -> io::Result<()> {
         let mut next = 0;
         while let entries @ [.., (last, _)] = self.read_from(next)?.as_slice() {
-            merged.write(entries)?;
+            other.write(entries)?;
             next = last + 1;
         }
-        merged.save_progress(COMPLETE)?;
-        layers::rename_durably(&merged.0, &self.0)
+        other.save_progress(COMPLETE)
+    }
+
+    /// A table that is not complete yet. The entries that it has are valid.
+    pub fn open_incomplete(&self) -> io::Result<Option<File>> {
+        (self.0.try_exists()? && !self.is_complete()?)
+            .then(|| pool_fs::open(&self.0))
+            .transpose()
+    }
+
+    /// How many clusters the sender of a layer has called damaged, until its checksums are recorded.
+    pub fn count_lost(&self) -> io::Result<u64> {
+        let (mut next, mut lost) = (self.open_incomplete()?.map(|_| 0), 0);
+        while let Some(entries) = next.map(|from| self.read_from(from)).transpose()? {
+            lost += entries.iter().filter(|(_, entry)| *entry == LOST).count() as u64;
+            next = entries.last().map(|(last, _)| last + 1);
+        }
+        Ok(lost)
+    }
+}
+
+/// What is known about the content of adjacent layers, newest first.
+#[derive(Debug, Default)]
+pub struct Expected(pub Vec<Source>);
+
+#[derive(Debug)]
+pub enum Source {
+    Table(File),
+    /// A layer without checksums, with a bit for each cluster that it changes.
+    Unknown(Vec<u64>),
+}
+
+impl Expected {
+    /// The entries of these sorted clusters, as far as they are known.
+    pub fn entries(&self, clusters: &[u64]) -> io::Result<Checksums> {
+        let mut found = Checksums::new();
+        for run in clusters.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
+            let mut entries = vec![0; run.len()];
+            // Each layer overrides those below.
+            for source in self.0.iter().rev() {
+                match source {
+                    Source::Table(file) => {
+                        let mut bytes = vec![0; run.len() * ENTRY_BYTES as usize];
+                        file.read_at(
+                            &mut bytes,
+                            run[0].saturating_mul(ENTRY_BYTES).saturating_add(PAGE_BYTES),
+                        )?;
+                        let own = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+                        let own = entries.iter_mut().zip(own).filter(|(_, own)| *own != 0);
+                        own.for_each(|(entry, own)| *entry = own);
+                    }
+                    Source::Unknown(bits) => {
+                        let has = |cluster: u64| {
+                            bits.get((cluster / 64) as usize)
+                                .is_some_and(|it| it >> (cluster % 64) & 1 == 1)
+                        };
+                        let own = entries.iter_mut().zip(run).filter(|(_, cluster)| has(**cluster));
+                        own.for_each(|(entry, _)| *entry = 0);
+                    }
+                }
+            }
+            found.extend(run.iter().copied().zip(entries).filter(|(_, entry)| *entry != 0));
+        }
+        Ok(found)
+    }
+
+    /// The whole clusters that do not match, in data that begins at this offset.
+    pub fn find_damage(&self, start: u64, data: &[u8]) -> io::Result<Checksums> {
+        let clusters = start.div_ceil(CLUSTER_BYTES)..(start + data.len() as u64) / CLUSTER_BYTES;
+        let mut entries = self.entries(&Vec::from_iter(clusters))?;
+        entries.retain(|cluster, entry| {
+            let data = &data[(cluster * CLUSTER_BYTES - start) as usize..][..CLUSTER_BYTES as usize];
+            *entry != DISCARDED && *entry != checksum(data)
+        });
+        Ok(entries)
     }
 }
 
@@ -289,7 +451,13 @@ impl SealedLayer {
                     .chunks(CLUSTER_BYTES as usize)
                     .map(checksum)
                     .chain(std::iter::repeat(DISCARDED));
-                table.write(&Vec::from_iter((range.start..end).zip(entries)))?;
+                let clusters = Vec::from_iter(range.start..end);
+                // The sender of this layer may have said that a cluster is damaged.
+                let known = Expected(vec![Source::Table(table.open()?)]).entries(&clusters)?;
+                let entries = clusters.into_iter().zip(entries);
+                table.write(&Vec::from_iter(
+                    entries.filter(|(cluster, _)| known.get(cluster) != Some(&LOST)),
+                ))?;
                 if saves {
                     table.save_progress(end)?;
                 }
@@ -376,6 +544,27 @@ impl SealedLayer {
 }
 
 impl DiskTools {
+    /// Stands in for the table of a layer that has none.
+    pub async fn clusters_of(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        layer: &VolumeLayer,
+    ) -> Result<Source, ReplicaError> {
+        let (alone, mut bits) = (without_backing(disk, placed, std::slice::from_ref(layer)), Vec::new());
+        let end = (disk.size_mb << 20) / CLUSTER_BYTES;
+        let mapped = self.map(&alone.0, &alone.1, |extent| {
+            let clusters =
+                extent.start / CLUSTER_BYTES..(extent.start + extent.length).div_ceil(CLUSTER_BYTES).min(end);
+            if extent.present {
+                bits.resize(bits.len().max(clusters.end.div_ceil(64) as usize), 0);
+                clusters.for_each(|cluster| bits[(cluster / 64) as usize] |= 1 << (cluster % 64));
+            }
+        });
+        Box::pin(mapped).await?;
+        Ok(Source::Unknown(bits))
+    }
+
     /// Whether a sealed layer can be opened, and its qcow2 tables agree with each other.
     pub async fn check_layer(
         &self,
@@ -424,6 +613,45 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_cluster_is_verified_against_the_newest_layer_that_has_it_unless_that_has_no_checksums() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let tables = ["upper", "lower"].map(|name| ChecksumTable(directory.path().join(name)));
+        let right = checksum(&[1; CLUSTER_BYTES as usize]);
+        tables[1].write(&[(0, 11), (1, 13), (2, 15), (3, 17), (4, right), (5, 19)])?;
+        tables[0].write(&[(1, right), (2, DISCARDED), (4, LOST)])?;
+        tables.iter().try_for_each(|table| table.save_progress(COMPLETE))?;
+        let mut sources = vec![Source::Unknown(vec![1 << 3])];
+        sources.extend(
+            ChecksumTable::open_chain(&tables)?
+                .into_iter()
+                .flatten()
+                .map(Source::Table),
+        );
+        // The first and the last cluster are not whole.
+        let damaged = Expected(sources).find_damage(512, &vec![1; 5 * CLUSTER_BYTES as usize])?;
+        assert_eq!(damaged, [(4, LOST)].into());
+
+        // In the middle of a merge, the entries of the lower layer are in neither table.
+        fs::write(tables[0].merging().0, [])?;
+        assert!(matches!(ChecksumTable::open_chain(&tables)?[..], [Some(_), None]));
+        Ok(())
+    }
+
+    #[test]
+    fn the_entries_of_an_interrupted_merge_survive_the_merge_of_a_newer_layer() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let tables = ["newest", "upper", "lower"].map(|name| ChecksumTable(directory.path().join(name)));
+        for (cluster, table) in (0..).zip(&tables) {
+            table.write(&[(cluster, 11)])?;
+            table.save_progress(COMPLETE)?;
+        }
+        fs::rename(&tables[2].0, tables[1].merging().0)?;
+        tables[0].absorb(&tables[1])?;
+        assert_eq!(tables[0].read_from(0)?, [(0, 11), (1, 11), (2, 11)]);
+        Ok(())
+    }
 
     #[test]
     fn a_merge_keeps_the_checksums_of_both_layers_even_after_a_crash() -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Automatic seals of all replicas, which limit what a resync has to send, and how much is stored twice.
+//! Measures what decides about checkpoints and pins: the writes of a guest, the size of its layers, and free space.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -24,14 +24,11 @@ pub(super) struct WriteMonitor {
     /// QEMU's counters of bytes, requests and nanoseconds.
     sample: Option<(Instant, [u64; 3])>,
     load: Option<WriteLoad>,
-    checkpoint_at: Option<Instant>,
-    /// Whether the last urgent checkpoint has failed.
-    has_failed: bool,
 }
 
 impl WriteMonitor {
     /// `None` until there are two samples.
-    async fn measure(&mut self, machine: &Machine) -> Result<Option<WriteLoad>, DisksError> {
+    pub async fn measure(&mut self, machine: &Machine) -> Result<Option<WriteLoad>, DisksError> {
         if self.sample.is_some_and(|(at, _)| at.elapsed() < MIN_SAMPLE_INTERVAL) {
             return Ok(self.load);
         }
@@ -83,38 +80,6 @@ impl DiskManager {
         Ok(most)
     }
 
-    /// Makes a checkpoint of a running VM if one is due. Returns whether its layers may be merged now.
-    pub(super) async fn checkpoint_if_due(&self, vm: VmId, monitor: &mut WriteMonitor) -> Result<bool, DisksError> {
-        if self.context.vm_locks.is_locked(vm) || self.context.vm_locks.are_merges_inhibited(vm) {
-            return Ok(false);
-        }
-        let Some((bytes, layers)) = self.changes_since_checkpoint(vm).await? else {
-            *monitor = WriteMonitor::default();
-            return Ok(true);
-        };
-        let machine = self.steady_machine(vm).ok_or(DisksError::VmInTransition)?;
-        let headroom_bytes = self.headroom_bytes(vm).await;
-        let age_ms = monitor
-            .checkpoint_at
-            .map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
-        if seals::is_checkpoint_urgent(bytes, layers, headroom_bytes, monitor.has_failed.then_some(age_ms)) {
-            let sealed = self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await;
-            monitor.checkpoint_at = Some(Instant::now());
-            monitor.has_failed = sealed.is_err();
-            return sealed.map(|_| true);
-        }
-        let Some(load) = monitor.measure(&machine).await? else {
-            return Ok(false);
-        };
-        if load.is_checkpoint_due(bytes, layers, age_ms) {
-            monitor.checkpoint_at = Some(Instant::now());
-            self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await?;
-        }
-        // A merge frees at most what the layers hold. If that matters, it cannot wait for a quiet guest.
-        let (held_bytes, _) = self.changes_since(vm, |_| false).await?;
-        Ok(!load.postpones_merges(layers) || headroom_bytes < held_bytes)
-    }
-
     /// A pool that does not respond is left out. The host reports it.
     pub(crate) async fn pool_spaces(&self) -> PoolSpaces {
         let mut spaces = PoolSpaces::new();
@@ -128,14 +93,9 @@ impl DiskManager {
         spaces
     }
 
-    async fn fullest_pool(&self, vm: VmId) -> Option<FilesystemSpace> {
+    pub(super) async fn fullest_pool(&self, vm: VmId) -> Option<FilesystemSpace> {
         let local = self.pool_spaces().await;
         self.with_view(|view| space::fullest_pool(view, vm, &local))
-    }
-
-    pub(super) async fn headroom_bytes(&self, vm: VmId) -> u64 {
-        let pool = self.fullest_pool(vm).await;
-        pool.map_or(u64::MAX, FilesystemSpace::headroom_bytes)
     }
 
     /// Gives up pins if a pool is nearly full although everything else is merged.
@@ -202,11 +162,12 @@ impl DiskManager {
     }
 
     /// Only sealed data has checksums, and can be used for a repair.
-    pub(crate) async fn checkpoint_for_scrub(&self, vm: VmId) -> Result<(), DisksError> {
-        if self.changes_since_checkpoint(vm).await?.is_none() {
-            return Err(DisksError::Peer("no other replica is in sync".to_owned()));
+    pub async fn checkpoint_for_scrub(&self, vm: VmId) -> Result<(), DisksError> {
+        let sealed = self.seal(vm, new_seal_id(), SealPurpose::Scrub).await?;
+        if sealed.spec.is_replicated() && !sealed.on_replicas {
+            return Err(DisksError::Peer("no other replica could be sealed".to_owned()));
         }
-        self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await.map(drop)
+        Ok(())
     }
 
     /// The source of a migration resyncs afterwards. This leaves it little to receive.

@@ -28,8 +28,8 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec};
 use rustix::fs::OFlags;
 
+use super::checksums::SealedLayers;
 use super::pacer::Pacer;
-use super::scrub::SealedLayers;
 use super::{DiskManager, DisksError, VmPaths, open_chains};
 use crate::context::StorageError;
 use crate::firmware::FirmwareFiles;
@@ -266,6 +266,18 @@ impl<'a> DiskMover<'a> {
                     "the copy of disk {} is damaged. Scrub the VM, and try again",
                     source.name
                 )));
+            }
+        }
+        Ok(())
+    }
+
+    /// QEMU copies the content, so the layers are verified before.
+    pub async fn verify_sources(&self) -> Result<(), DisksError> {
+        for source in self.record.sources.iter().filter(|disk| self.paths.has_layers(disk)) {
+            let sealed = SealedLayers::new(self.disks, self.vm, &self.paths, source).await?;
+            if !sealed.are_intact(&|_| ()).await? {
+                let why = format!("disk {} is damaged. Scrub the VM, and try again", source.name);
+                return Err(DisksError::Unmovable(why));
             }
         }
         Ok(())

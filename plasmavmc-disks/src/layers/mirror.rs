@@ -111,7 +111,8 @@ impl DiskMover<'_> {
         if let Some(machine) = self.disks.adopted_machine(self.vm)? {
             self.check_machine(&machine).await?;
         }
-        self.check_space(bytes).await.map(|()| bytes)
+        self.check_space(bytes).await?;
+        self.verify_sources().await.map(|()| bytes)
     }
 
     /// Returns once the copies are complete: those of a running VM, or else of one that cannot start.

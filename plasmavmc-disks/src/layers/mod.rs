@@ -3,34 +3,35 @@
 //! ```text
 //!   seal      all disks of a VM at one moment, with its replicas; reads what is sealed
 //!   stage     prepares files that replace disks, and gives them their names once that is committed
-//!   compact   merges layers that nobody keeps, and finishes what a server has left
+//!   owner     one task for each VM: checkpoints, merges and scrubs, and whatever a server has left
 //!   replica_seal  the replicas' part of a seal
-//!   checkpoint    automatic seals, which keep resyncs short and pools from filling up
+//!   checkpoint    measures what decides about checkpoints and pins
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
-//!   scrub         checksums of sealed layers, and repairs;  pacer: slows reads down for guests
+//!   checksums     of sealed layers;  verify: checks bulk reads against them;  pacer: slows reads down for guests
 //!   disk_move     copies disks to another pool;  mirror: the same into or out of Ceph
 //!   live_restore  runs a VM from its backup
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
 mod checkpoint;
-mod compact;
+pub(crate) mod checksums;
 pub(crate) mod disk_move;
 mod firmware;
 mod live_restore;
 pub(crate) mod mirror;
+mod owner;
 pub(crate) mod pacer;
 pub(crate) mod peer;
 mod replica_seal;
-pub(crate) mod scrub;
 mod seal;
 mod stage;
+pub(crate) mod verify;
 
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::replicas::record;
-use plasmavmc_core::snapshots::{restore_points, seals::TrustedSeals, tree::LayerTree};
+use plasmavmc_core::snapshots::{restore_points, seals::TrustedSeals, tree::ACTIVE, tree::LayerTree};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
@@ -44,11 +45,11 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{ImageError, layers};
-use plasmavmc_kvm::layers::{LayerError, blocking_io};
+use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
-use plasmavmc_kvm::refused::PreflightError;
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::storage_daemon::ReplicaError;
 use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, PoolName, Snapshot, VmId, VmSpec};
 use rustls::ClientConfig;
@@ -56,6 +57,7 @@ use rustls::ClientConfig;
 pub use seal::{SealedDisk, SealedDisks};
 pub(crate) use seal::{open_chains, prepare_seals, seal_chain, undo_seals};
 pub use stage::StagedDisks;
+pub use verify::VerifiedReader;
 
 use crate::context::{DiskContext, Machines, StorageError};
 use crate::pools::driver::{self, DriverError, PoolDriver, Seal};
@@ -85,6 +87,8 @@ pub enum DisksError {
     DamagedLayer(PathBuf),
     #[error("a layer of snapshot {snapshot} of disk {disk} is missing, or has no qcow2 header")]
     LostSnapshot { snapshot: String, disk: String },
+    #[error("{0}")]
+    Damaged(String),
     #[error("the disks cannot be moved: {0}")]
     Unmovable(String),
     #[error("{0}")]
@@ -119,6 +123,22 @@ pub enum DisksError {
     FirmwareMissing(MissingFirmware),
 }
 
+impl DisksError {
+    /// Whether a file of a disk is missing or damaged.
+    pub(crate) fn is_caused_by_files(&self) -> bool {
+        match self {
+            Self::DamagedLayer(_) | Self::LostSnapshot { .. } => true,
+            Self::Io(error) | Self::Layers(LayerError::Io(error)) => {
+                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
+            }
+            Self::Content(ReplicaError::Refused(refused)) => {
+                !matches!(refused.reason, PreflightReason::StorageHangs { .. })
+            }
+            _ => false,
+        }
+    }
+}
+
 impl From<Rejection> for DisksError {
     fn from(rejection: Rejection) -> Self {
         Self::Rejected(rejection)
@@ -133,6 +153,7 @@ pub struct DiskManager {
     pub context: Arc<DiskContext>,
     pub machines: Machines,
     pub tls: Arc<ClientConfig>,
+    pub owners: Arc<owner::Owners>,
 }
 
 /// Where the files of one VM are on this host.
@@ -159,12 +180,36 @@ impl VmPaths {
         Ok(blocking_io(move || work(&volume)).await?)
     }
 
+    /// Fails if the active chain is damaged.
     pub async fn layers(&self, disk: &Disk) -> Result<Vec<VolumeLayer>, DisksError> {
-        self.run_io(disk, layers::read_chain).await
+        let image = self.image(disk);
+        self.run_io(disk, move |volume| {
+            let chain = layers::read_chain(volume)?;
+            let lowest = chain.last().map_or(volume, |layer| &layer.path);
+            let names_other = layers::layer_backing(lowest)?
+                .is_some_and(|name| name.file_name() != image.as_deref().and_then(Path::file_name));
+            if names_other
+                && LayerTree(layers::read_checked_tree(volume, image.as_deref())?)
+                    .chain(ACTIVE)
+                    .is_empty()
+            {
+                let problem = format!("{}: the name of its backing file is damaged", lowest.display());
+                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+            }
+            Ok(chain)
+        })
+        .await
+    }
+
+    fn image(&self, disk: &Disk) -> Option<PathBuf> {
+        let (path, _) = self.0.resolve_image("disk", &disk.backing.first()?.location).ok()?;
+        Some(path.to_owned())
     }
 
     pub async fn tree(&self, disk: &Disk) -> Result<LayerTree, DisksError> {
-        self.run_io(disk, layers::read_tree).await.map(LayerTree)
+        let image = self.image(disk);
+        let read = move |volume: &Path| layers::read_checked_tree(volume, image.as_deref());
+        self.run_io(disk, read).await.map(LayerTree)
     }
 
     /// Returns the layers with these tags, and flushes them or a raw volume. A QEMU that died may not have.
@@ -200,9 +245,11 @@ impl VmPaths {
 
     /// Removes the branches that nobody keeps.
     pub async fn remove_unused(&self, disk: &Disk, trusted: &TrustedSeals) -> Result<(), DisksError> {
-        let trusted = trusted.clone();
-        self.run_io(disk, move |volume| driver::remove_unused_layers(volume, &trusted))
-            .await
+        let (trusted, image) = (trusted.clone(), self.image(disk));
+        self.run_io(disk, move |volume| {
+            driver::remove_unused_layers(volume, image.as_deref(), &trusted)
+        })
+        .await
     }
 }
 
@@ -351,6 +398,41 @@ impl DiskManager {
         paths.tree(disk).await
     }
 
+    /// Makes the files and QEMU agree before a VM migrates. With a shared pool, its destination opens them by name. No
+    /// seal or merge begins afterwards, because the migration is stored.
+    pub async fn before_migration(&self, vm: VmId) -> Result<(), DisksError> {
+        let _lock = self.context.vm_locks.lock(vm).await;
+        self.sync_cache().await?;
+        let Some(machine) = self.machine(vm) else {
+            return Ok(());
+        };
+        machine.unquiesce().await;
+        // Only this host knows that the guest's file systems have to be thawed.
+        if machine.is_quiesced() {
+            return Err(DisksError::VmInTransition);
+        }
+        // A replica has files of its own, and a migration is how a VM gets away from damaged ones.
+        let has_replica = self.with_view(|view| view.vms.get(&vm).is_some_and(|vm| vm.replicas.is_some()));
+        match self.recover_chains(&machine).await {
+            Err(error) if has_replica && error.is_caused_by_files() => Ok(()),
+            recovered => recovered,
+        }
+    }
+
+    /// Cleans up layer changes that an earlier server process left unfinished. The caller holds the VM's lock.
+    async fn recover_chains(&self, machine: &Machine) -> Result<(), DisksError> {
+        let spec = Arc::clone(&machine.state().borrow().spec);
+        let paths = self.vm_paths(machine.key().vm, &spec).await?;
+        for disk in layered_disks(&spec) {
+            if paths.has_layers(disk) && paths.layers(disk).await?.len() > 1 {
+                let ((qmp, _devices), volume, disk) =
+                    (machine.borrow_monitor().await?, paths.volume(disk)?, disk.clone());
+                LayerChain { qmp, disk, volume }.recover().await?;
+            }
+        }
+        Ok(())
+    }
+
     /// The names of the snapshots of a VM that this host has.
     pub async fn local_snapshot_names(&self, vm: VmId) -> Result<Vec<String>, DisksError> {
         self.sync_cache().await?;
@@ -377,6 +459,7 @@ impl From<DisksError> for ApiError {
         let (code, reason) = match error {
             DisksError::Rejected(rejection) => return rejection.into(),
             DisksError::VmInTransition => (Code::Aborted, "DISKS_BUSY"),
+            DisksError::Damaged(_) => (Code::FailedPrecondition, "DISK_DAMAGED"),
             DisksError::NoSpace(..) => (Code::ResourceExhausted, "NO_SPACE"),
             _ => (Code::FailedPrecondition, "DISKS_FAIL"),
         };

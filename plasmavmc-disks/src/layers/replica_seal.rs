@@ -12,7 +12,7 @@ use plasmavmc_kvm::storage_daemon;
 use plasmavmc_proto::node::{SealReplicaRequest, SealReplicaResponse};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
-use plasmavmc_types::{Disk, HostId, OperationId, ReplicaEpoch, VmId, VmSpec};
+use plasmavmc_types::{Disk, HostId, OperationId, VmId, VmSpec};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
@@ -39,15 +39,6 @@ impl PreparedReplicas {
 }
 
 impl DiskManager {
-    /// The other replicas that are identical while the guest is paused or off, with the epochs of their exports.
-    pub(super) fn identical_replicas(&self, vm: VmId, is_off: bool) -> Vec<(HostId, ReplicaEpoch)> {
-        self.with_view(|view| {
-            let set = ReplicaSet::for_vm(view, vm);
-            set.map(|set| set.identical_replicas(self.host, is_off))
-                .unwrap_or_default()
-        })
-    }
-
     pub(super) async fn prepare_replicas(
         &self,
         vm: VmId,

@@ -1,25 +1,24 @@
-//! Seals all disks of a VM at one moment, and reads what is sealed.
-//!
-//! Must never: leave a guest frozen or stopped; count the layer of a replica that may be from another moment.
+//! Executes the steps of [`plasmavmc_core::disks::seal`], and reads what is sealed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::content::DiskReader;
+use super::verify::{VerifiedReader, Verifier};
 use futures::future::try_join_all;
-use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::disks::seal::{SealOutcome, SealStep, Sealing, VmChanged};
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
-use plasmavmc_core::snapshots::seals::{self, SealPurpose};
+use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_off;
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::layers::{LayerChain, LayerError, PreparedSeal, commit_seals};
-use plasmavmc_kvm::machine::{Machine, QemuPhase};
+use plasmavmc_kvm::machine::{HaltedGuest, Machine, QemuPhase};
 use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{chain::error_chain, task};
 use plasmavmc_types::{Consistency, Disk, DiskFormat, OperationId, VmId, VmSpec};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use super::replica_seal::PreparedReplicas;
@@ -67,18 +66,35 @@ pub struct SealedDisk {
     seal: Seal,
 }
 
-/// One seal of all disks of a VM.
-#[derive(Clone, Copy)]
-struct SealRequest<'a> {
+/// What one seal holds between its steps.
+struct Sealer<'a> {
+    disks: &'a DiskManager,
     vm: VmId,
-    id: OperationId,
-    purpose: SealPurpose,
+    spec: &'a VmSpec,
     paths: &'a VmPaths,
-    disks: &'a [Disk],
+    sealed: &'a [Disk],
+    consistency: Consistency,
+    replicas: Option<PreparedReplicas>,
+    running: Option<RunningDisks>,
 }
 
-/// The consistency of a seal, and the outcome on the replicas.
-type SealOutcome = (Consistency, Result<(), DisksError>);
+struct RunningDisks {
+    machine: Machine,
+    qmp: Qmp,
+    _devices: OwnedMutexGuard<()>,
+    chains: Vec<LayerChain>,
+    prepared: Vec<PreparedSeal>,
+    halted: Option<HaltedGuest>,
+}
+
+/// The outer result is that of this host, the inner one that of the replicas.
+type StepResult = Result<Result<(), DisksError>, DisksError>;
+
+impl From<VmChanged> for DisksError {
+    fn from(_: VmChanged) -> Self {
+        Self::VmInTransition
+    }
+}
 
 impl DiskManager {
     /// If `job` is an operation, it must be unfinished: nothing else retains its layers.
@@ -107,31 +123,33 @@ impl DiskManager {
     async fn lock_and_seal(&self, vm: VmId, job: OperationId, purpose: SealPurpose) -> Result<SealedDisks, DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
         self.sync_cache().await?;
-        let (spec, mut made, is_off) = self.with_view(|view| {
+        let (spec, mut made, mut seal) = self.with_view(|view| {
             let vm_disks = VmDisks::for_vm(view, vm)?;
             if purpose.is_job() {
                 vm_disks.check_not_busy()?;
             }
-            if vm_disks.host != self.host || vm_disks.are_changing_hands() {
-                return Err(DisksError::VmInTransition);
-            }
-            Ok((
-                vm_disks.record.value.spec().clone(),
-                vm_disks.disks(),
-                vm_disks.is_idle(),
-            ))
+            let seal = Sealing::begin(view, vm, self.host, job, purpose)?;
+            Ok::<_, DisksError>((vm_disks.record.value.spec().clone(), vm_disks.disks(), seal))
         })?;
         made.retain(|disk| disk.format == DiskFormat::Qcow2);
         let paths = self.vm_paths(vm, &spec).await?;
         let at_ms = wall_ms();
-        let request = SealRequest {
+        let sealer = Sealer {
+            disks: self,
             vm,
-            id: job,
-            purpose,
+            spec: &spec,
             paths: &paths,
-            disks: &made,
+            sealed: &made,
+            consistency: if seal.is_off {
+                Consistency::Off
+            } else {
+                Consistency::Crash
+            },
+            replicas: None,
+            running: None,
         };
-        let (consistency, on_replicas) = self.seal_and_confirm(request, is_off).await?;
+        let consistency = sealer.run(&mut seal).await?;
+        let on_replicas = !seal.replicas().is_empty();
         let mut disks = BTreeMap::new();
         // Only the seal of an operation is read through this result, and certainly trusted.
         for disk in made.into_iter().filter(|_| purpose.is_job()) {
@@ -151,92 +169,6 @@ impl DiskManager {
         })
     }
 
-    /// Also returns whether the replicas were sealed.
-    async fn seal_and_confirm(
-        &self,
-        request: SealRequest<'_>,
-        is_off: bool,
-    ) -> Result<(Consistency, bool), DisksError> {
-        let SealRequest { vm, id, purpose, .. } = request;
-        let replicas = self.identical_replicas(vm, is_off);
-        let mut hosts: Vec<_> = replicas
-            .iter()
-            .filter(|_| purpose.includes_replicas())
-            .map(|(host, _)| *host)
-            .collect();
-        let pinned = if let SealPurpose::Resync(host) = purpose {
-            vec![host]
-        } else {
-            hosts.clone()
-        };
-        // This also creates the record without which hosts do not maintain the layers.
-        self.commit_change(|view| Ok(seals::pin(view, vm, id, &pinned))).await?;
-        let prepared = match self.prepare_replicas(vm, id, &hosts).await {
-            Err(error) if purpose == SealPurpose::Checkpoint => return Err(error),
-            Ok(_) if hosts.is_empty() => Err(DisksError::VmInTransition),
-            prepared => prepared,
-        };
-        let (consistency, mut on_replicas) = if is_off {
-            self.seal_offline(request, prepared).await?
-        } else {
-            self.seal_running(request, prepared).await?
-        };
-        if purpose == SealPurpose::Snapshot {
-            let sealed = if on_replicas.is_ok() { hosts.as_slice() } else { &[] };
-            on_replicas = on_replicas.and(self.snapshot_firmware(vm, id, sealed).await?);
-        }
-        // A replica that fell out of sync before the guest was paused is missing writes.
-        if self.identical_replicas(vm, is_off) != replicas {
-            on_replicas = Err(DisksError::VmInTransition);
-        }
-        if let Err(error) = &on_replicas
-            && !hosts.is_empty()
-        {
-            tracing::warn!(%vm, error = %error_chain(error), "failed to seal the replicas");
-            hosts.clear();
-        }
-        self.commit_change(|view| {
-            let set = ReplicaSet::for_vm(view, vm).filter(|_| purpose.includes_replicas());
-            let confirm = |set| {
-                seals::confirm(&set, self.host, (id, purpose), &hosts, wall_ms()).ok_or(DisksError::VmInTransition)
-            };
-            set.map(confirm).transpose()
-        })
-        .await?;
-        if purpose == SealPurpose::Checkpoint {
-            on_replicas?;
-        }
-        Ok((consistency, !hosts.is_empty()))
-    }
-
-    async fn seal_offline(
-        &self,
-        request: SealRequest<'_>,
-        replicas: Result<PreparedReplicas, DisksError>,
-    ) -> Result<SealOutcome, DisksError> {
-        let SealRequest { vm, id, paths, .. } = request;
-        let while_off = |view: &ClusterView| {
-            let vm_disks = self.local_disks(view, vm)?;
-            let write = vm_disks.edit_restore_points(|points| points.sealing = Some(id));
-            vm_disks
-                .is_idle()
-                .then_some(Some(write))
-                .ok_or(DisksError::VmInTransition)
-        };
-        // With a shared pool, the VM could start on another host.
-        self.commit_change(while_off).await?;
-        self.context.fence_old_writers(vm, self.spec(vm)?.own_pools()).await?;
-        for disk in request.disks {
-            self.driver(disk)?
-                .seal_offline(disk, &paths.volume(disk)?, &snapshots::tag(id))
-                .await?;
-        }
-        let on_replicas = async { replicas?.commit(REPLICA_TIMEOUT).await }.await;
-        self.commit_change(|view| Ok(snapshots::edit_restore_points(view, vm, |points| points.sealing = None)))
-            .await?;
-        Ok((Consistency::Off, on_replicas))
-    }
-
     /// The machine of a VM, if it is the one that the cluster knows, and its guest has begun and not ended.
     pub(super) fn steady_machine(&self, vm: VmId) -> Option<Machine> {
         let machine = self.machine(vm)?;
@@ -246,53 +178,16 @@ impl DiskManager {
         (is_steady && attempt == Some(machine.key().attempt)).then_some(machine)
     }
 
-    async fn seal_running(
-        &self,
-        request: SealRequest<'_>,
-        replicas: Result<PreparedReplicas, DisksError>,
-    ) -> Result<SealOutcome, DisksError> {
-        let machine = self.steady_machine(request.vm).ok_or(DisksError::VmInTransition)?;
-        let (qmp, _devices) = machine.borrow_monitor().await?;
-        let chains = open_chains(&machine, &qmp, request.paths, request.disks)?;
-        let prepared = prepare_seals(&chains, &self.context.drivers(), &snapshots::tag(request.id)).await?;
-        let is_job = request.purpose.is_job();
-        let consistency = if is_job && machine.quiesce().await {
-            Consistency::Frozen
-        } else {
-            Consistency::Crash
-        };
-        let sealed = async {
-            let halted = if replicas.is_ok() {
-                machine.halt_and_flush(&qmp).await?
-            } else {
-                None
-            };
-            let Some(halted) = halted else {
-                commit_seals(&qmp, prepared).await?;
-                return Ok(replicas.and(Err(DisksError::VmInTransition)));
-            };
-            let limit = if is_job { REPLICA_TIMEOUT } else { CHECKPOINT_TIMEOUT };
-            let (local, remote) = tokio::join!(commit_seals(&qmp, prepared), async { replicas?.commit(limit).await });
-            let stayed_paused = halted.resume().await?;
-            local?;
-            Ok::<_, DisksError>(if stayed_paused {
-                remote
-            } else {
-                Err(DisksError::VmInTransition)
-            })
-        };
-        let sealed = sealed.await;
-        machine.unquiesce().await;
-        Ok((consistency, undo_seals(&chains, sealed).await?))
-    }
-
     /// Opens sealed disks. `since` gives the job whose seal is the base of an incremental read. The result says for
     /// each disk whether this host still has that layer; if not, the whole disk is read.
     pub async fn open_sealed_disks(
         &self,
         sealed: &SealedDisks,
         since: impl Fn(&str, &SealedDisk) -> Option<OperationId>,
-    ) -> Result<Vec<(String, DiskReader, bool)>, DisksError> {
+    ) -> Result<Vec<(String, VerifiedReader, bool)>, DisksError> {
+        if sealed.disks.values().any(|it| !it.seal.layers.is_empty()) {
+            self.await_checksums(sealed.vm).await;
+        }
         let trusted = self.trusted_seals(sealed.vm);
         let (trusted, since, resources) = (&trusted, &since, &sealed.paths.0);
         let opens = sealed.disks.iter().map(|(name, sealed_disk)| {
@@ -300,20 +195,120 @@ impl DiskManager {
             async move {
                 let SealedDisk { disk, seal, .. } = sealed_disk;
                 let driver = self.driver(disk)?;
+                let verifier = Verifier::new(self, sealed.vm, &sealed.paths, disk, &seal.layers).await?;
                 if let Some(base) = base
                     && let Some(base) = driver.find_seal(&seal.volume, trusted, base).await?
                     && let Some(reader) = driver.open_changes(disk, resources, [&base, seal]).await?
                 {
-                    return Ok((name.clone(), reader, true));
+                    return Ok((name.clone(), VerifiedReader { reader, verifier }, true));
                 }
-                Ok((
-                    name.clone(),
-                    driver.open_reader(disk, &seal.resources(disk, resources)).await?,
-                    false,
-                ))
+                let reader = driver.open_reader(disk, &seal.resources(disk, resources)).await?;
+                Ok((name.clone(), VerifiedReader { reader, verifier }, false))
             }
         });
         try_join_all(opens.collect::<Vec<_>>()).await
+    }
+}
+
+impl Sealer<'_> {
+    async fn run(mut self, seal: &mut Sealing) -> Result<Consistency, DisksError> {
+        let (mut failure, mut replica_failure) = (None, None);
+        while let Some(step) = seal.next_step() {
+            let outcome = match self.execute(seal, step).await {
+                Ok(Ok(())) => SealOutcome::Done,
+                Ok(Err(error)) => {
+                    tracing::warn!(vm = %self.vm, error = %error_chain(&error), "failed to seal the replicas");
+                    replica_failure.get_or_insert(error);
+                    SealOutcome::ReplicasFailed
+                }
+                Err(error) => {
+                    failure.get_or_insert(error);
+                    SealOutcome::Failed
+                }
+            };
+            self.disks.with_view(|view| seal.record(view, outcome));
+            self.replicas.take_if(|_| seal.replicas().is_empty());
+        }
+        match seal.has_failed() {
+            true => Err(failure.or(replica_failure).unwrap_or(DisksError::VmInTransition)),
+            false => Ok(self.consistency),
+        }
+    }
+
+    async fn execute(&mut self, seal: &Sealing, step: SealStep) -> StepResult {
+        let (disks, vm, tag) = (self.disks, self.vm, snapshots::tag(seal.id));
+        let limit = if seal.purpose == SealPurpose::Checkpoint {
+            CHECKPOINT_TIMEOUT
+        } else {
+            REPLICA_TIMEOUT
+        };
+        let commit_replicas = async |replicas: Option<PreparedReplicas>| match replicas {
+            Some(replicas) => replicas.commit(limit).await,
+            None => Ok(()),
+        };
+        let only_if = |is_met: bool| is_met.then_some(()).ok_or(DisksError::VmInTransition);
+        match (step, &mut self.running) {
+            (SealStep::Commit(commit), _) => disks
+                .commit_change(|view| Ok(seal.transaction(commit, view, wall_ms())?))
+                .await
+                .map(Ok),
+            (SealStep::PrepareReplicas, _) => {
+                let prepared = disks.prepare_replicas(vm, seal.id, seal.replicas()).await;
+                Ok(prepared.map(|prepared| self.replicas = Some(prepared)))
+            }
+            (SealStep::SealOffline, _) => {
+                disks.context.fence_old_writers(vm, self.spec.own_pools()).await?;
+                for disk in self.sealed {
+                    disks
+                        .driver(disk)?
+                        .seal_offline(disk, &self.paths.volume(disk)?, &tag)
+                        .await?;
+                }
+                Ok(commit_replicas(self.replicas.take()).await)
+            }
+            (SealStep::SaveFirmware, _) => disks.snapshot_firmware(vm, seal.id, seal.replicas()).await,
+            (SealStep::Prepare, _) => self.prepare(&tag, seal.purpose).await.map(Ok),
+            (_, None) => Ok(Ok(())),
+            (SealStep::Halt, Some(running)) => {
+                running.halted = running.machine.halt_and_flush(&running.qmp).await?;
+                Ok(only_if(running.halted.is_some()))
+            }
+            (SealStep::Switch, Some(running)) => {
+                let local = commit_seals(&running.qmp, std::mem::take(&mut running.prepared));
+                let (local, remote) = tokio::join!(local, commit_replicas(self.replicas.take()));
+                Ok(local.map(|()| remote)?)
+            }
+            (SealStep::Resume, Some(running)) => {
+                let halted = running.halted.take().ok_or(DisksError::VmInTransition)?;
+                Ok(only_if(halted.resume().await?))
+            }
+            (SealStep::Release, Some(running)) => {
+                running.machine.unquiesce().await;
+                // The failure itself is recorded already.
+                let _ = undo_seals(&running.chains, only_if(!seal.has_failed())).await;
+                self.running = None;
+                Ok(Ok(()))
+            }
+        }
+    }
+
+    async fn prepare(&mut self, tag: &str, purpose: SealPurpose) -> Result<(), DisksError> {
+        let machine = self.disks.steady_machine(self.vm).ok_or(DisksError::VmInTransition)?;
+        let (qmp, devices) = machine.borrow_monitor().await?;
+        let chains = open_chains(&machine, &qmp, self.paths, self.sealed)?;
+        let prepared = prepare_seals(&chains, &self.disks.context.drivers(), tag).await?;
+        if purpose.is_job() && machine.quiesce().await {
+            self.consistency = Consistency::Frozen;
+        }
+        self.running = Some(RunningDisks {
+            machine,
+            qmp,
+            _devices: devices,
+            chains,
+            prepared,
+            halted: None,
+        });
+        Ok(())
     }
 }
 

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use crate::content::DiskWriter;
+use plasmavmc_core::disks::pending_replacement;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{disk_space, snapshots};
@@ -183,7 +184,7 @@ impl DiskManager {
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
         self.sync_cache().await?;
-        let Some(job) = self.with_view(|view| self.pending_replacement(view, vm)) else {
+        let Some(job) = self.with_view(|view| pending_replacement(view, vm, self.host)) else {
             return Ok(());
         };
         let spec = self.spec(vm)?;
@@ -207,17 +208,11 @@ impl DiskManager {
                 place.remove_unused(disk, &self.trusted_seals(vm)).await?;
             }
         }
-        let is_same = |view: &ClusterView| self.pending_replacement(view, vm) == Some(job);
+        let is_same = |view: &ClusterView| pending_replacement(view, vm, self.host) == Some(job);
         self.commit_change(|view| {
             Ok(snapshots::edit_restore_points(view, vm, |points| points.replacing = None).filter(|_| is_same(view)))
         })
         .await
-    }
-
-    pub(super) fn pending_replacement(&self, view: &ClusterView, vm: VmId) -> Option<OperationId> {
-        let vm = view.vms.get(&vm).filter(|vm| vm.involves_host(self.host))?;
-        vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
-        vm.restore_points.as_ref()?.value.replacing
     }
 
     /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.

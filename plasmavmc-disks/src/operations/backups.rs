@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::backup_worker::BackupWorker;
-use crate::content::{DiskReader, is_zero};
+use crate::content::is_zero;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::{DiskJob, repository_error};
 use crate::layers::pacer::Pacer;
-use crate::layers::{DisksError, SealedDisk, SealedDisks};
+use crate::layers::{SealedDisk, SealedDisks, VerifiedReader};
 
 /// How long a backup waits for a VM that starts or stops.
 const VM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,9 +117,9 @@ async fn send_frame(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) 
     writer.send(&frame, data).await.map_err(repository_error)
 }
 
-async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
+async fn send_blocks(job: &DiskJob, mut reader: VerifiedReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
     let mut pacer = Pacer::new(&job.disks);
-    while let Some((start, block)) = reader.next_block().await.map_err(DisksError::from)? {
+    while let Some((start, block)) = reader.next_block().await? {
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
         send_frame(writer, WorkerFrame::Block(start), data).await?;
         job.add_progress(block.len());

@@ -67,7 +67,7 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
     if is_mirrored {
         start_mirrors(job, (vm, &moved), &mover).await?;
     } else {
-        copy_layers(job, (vm, &moved), &mover, was_replicated).await?;
+        copy_layers(job, (vm, &moved), &mover).await?;
     }
     job.commit(|view| {
         let local = unmoved_disks(view, vm, placement)?;
@@ -151,18 +151,11 @@ async fn start_mirrors(job: &DiskJob, (vm, moved): (VmId, &VmSpec), mover: &Disk
     Ok(())
 }
 
-async fn copy_layers(
-    job: &DiskJob,
-    (vm, moved): (VmId, &VmSpec),
-    mover: &DiskMover<'_>,
-    verifies: bool,
-) -> Result<(), DisksError> {
+async fn copy_layers(job: &DiskJob, (vm, moved): (VmId, &VmSpec), mover: &DiskMover<'_>) -> Result<(), DisksError> {
     copy_sealed_data(job, vm, mover).await?;
     job.disks.context.fetch_images(moved).await?;
-    if verifies {
-        job.report_step("verifying the copy", 0);
-        mover.verify_copies().await?;
-    }
+    job.report_step("verifying the copy", 0);
+    mover.verify_copies().await?;
     job.report_step("switching over", 0);
     settle(job, |view| is_vm_steady(view, vm)).await;
     mover.check().await.map(drop)

@@ -158,7 +158,7 @@ async fn send_disks(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVm
     respond(responses, first).await?;
     job.report_step("sending disks", data_bytes);
     for (disk, mut reader, _) in readers {
-        while let Some((start, block)) = reader.next_block().await.map_err(DisksError::from)? {
+        while let Some((start, block)) = reader.next_block().await? {
             for (offset, piece) in (start..).step_by(CHUNK_BYTES).zip(block.chunks(CHUNK_BYTES)) {
                 let (disk, data) = (disk.clone(), piece.to_vec());
                 let message = ExportVmResponse {

@@ -106,8 +106,10 @@ pub trait PoolDriver: std::fmt::Debug + Send + Sync {
     /// Which of these seals a volume has.
     async fn seals(&self, volume: &Path, trusted: &TrustedSeals) -> Result<BTreeSet<OperationId>>;
     async fn find_seal(&self, volume: &Path, trusted: &TrustedSeals, seal: OperationId) -> Result<Option<Seal>>;
-    /// Frees the seals that are not trusted, as far as that needs no merge. `jobs` are the tags of staged or replaced disks.
-    async fn prune(&self, volume: &Path, trusted: &TrustedSeals, jobs: &BTreeSet<String>) -> Result<()>;
+    /// Frees the seals that are not trusted, in a pool without layers. `jobs` are the tags of staged or replaced disks.
+    async fn prune(&self, _volume: &Path, _trusted: &TrustedSeals, _jobs: &BTreeSet<String>) -> Result<()> {
+        Ok(())
+    }
 
     /// Reads the data of a disk that does not change.
     async fn open_reader(&self, disk: &Disk, resources: &VmResources) -> Result<DiskReader>;

@@ -213,6 +213,12 @@ impl ReplicaFiles {
         Ok(())
     }
 
+    /// From now on, the files are the VM's only disks. Their checksums stay.
+    pub async fn end_replication(&self) -> Result<(), KeeperError> {
+        self.run_blocking(|files| Ok(layers::remove_if_exists(&files.meta_dir.join(ID_FILE))?))
+            .await
+    }
+
     /// From now on, the files are not a replica.
     pub async fn remove_id(&self) -> Result<(), KeeperError> {
         self.run_blocking(|files| match pool_fs::remove_dir_all(&files.meta_dir) {

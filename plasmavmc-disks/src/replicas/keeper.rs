@@ -571,7 +571,7 @@ impl Keeper {
         if let (Some(write), Some(files)) = (record::remove(replica_set), &found.files) {
             self.commit(write).await?;
             self.allow_start(false);
-            files.remove_id().await?;
+            files.end_replication().await?;
             return Ok(true);
         }
         let mine = replica_set.replica(self.deps.host).map(|replica| replica.id);

@@ -301,10 +301,7 @@ impl PrimaryReplicator {
         let state = self.machine.state().borrow().clone();
         let is_stalled = state.qemu == QemuRunState::IoError;
         let has_failed_disk = is_stalled && self.has_failed_disk.load(Ordering::Relaxed);
-        // A replica may have joined since the guest was last resumed.
-        let is_due = self
-            .retry_at
-            .map_or(!self.members.is_empty(), |at| at <= Instant::now());
+        let is_due = primary::is_retry_due(self.retry_at, Instant::now(), !self.members.is_empty());
         let retries = is_stalled && !has_failed_disk && is_due;
         let guest = match state.phase {
             QemuPhase::PoweredOff(_) => GuestRunState::Off,

@@ -9,7 +9,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::content::checksums::ChecksumTable;
 use crate::content::delta::DeltaWriter;
+use plasmavmc_core::disks::compare::LOST;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
@@ -21,6 +23,7 @@ use plasmavmc_kvm::storage_daemon;
 use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{LayerExtent, LayerHeader, OpenReplicaResponse, SealList, SyncReplicaRequest};
 use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -29,8 +32,8 @@ use tonic::{Status, Streaming};
 use super::discard::discard_if_due;
 use super::files::ReplicaFiles;
 use super::{ExportRequest, KeeperError, KeeperShared};
+use crate::layers::checksums::SealedLayers;
 use crate::layers::peer::{invalid_message, parse_id};
-use crate::layers::scrub::SealedLayers;
 use crate::layers::{DiskManager, DisksError, VmPaths, discard_part_on_error, layered_disks, new_seal_id, seal_chain};
 
 const NO_SPACE_REMEDY: &str =
@@ -63,6 +66,8 @@ struct PartialLayer {
     writer: DeltaWriter,
     volume: PathBuf,
     destination: PathBuf,
+    /// `None`: it is a raw disk.
+    table: Option<ChecksumTable>,
     /// A digest of the sender and the header.
     key: String,
     /// Everything below this offset is flushed.
@@ -208,8 +213,17 @@ impl LayerReceiver {
             });
             self.paths.remove_unused(disk, &trusted).await?;
         }
-        if self.is_rebuild {
-            let (vm, host) = (self.files.vm, self.manager.host);
+        let (vm, host, mut lost) = (self.files.vm, self.manager.host, BTreeMap::new());
+        for disk in layered_disks(&self.files.spec) {
+            let sealed = SealedLayers::new(&self.manager, vm, &self.paths, disk).await?;
+            lost.insert(disk.name.clone(), sealed.received_damage_bytes().await?);
+        }
+        lost.retain(|_, bytes| *bytes > 0);
+        if !lost.is_empty() {
+            self.manager
+                .commit_change(|view| Ok(scrub::record_lost(view, vm, host, &lost, wall_ms())))
+                .await?;
+        } else if self.is_rebuild {
             self.manager
                 .commit_change(|view| Ok(scrub::record_rebuild(view, vm, host, self.received_bytes)))
                 .await?;
@@ -236,13 +250,6 @@ impl LayerReceiver {
             Some(seal) => self.path(disk, LAYER_INFIX, &snapshots::tag(parse_id(seal)?))?,
             None => self.path(disk, SYNC_INFIX, &self.tag)?,
         };
-        if let Some(tag) = layers::parse_tag(&destination, LAYER_INFIX) {
-            // An earlier layer with this tag may have had other clusters.
-            let table = SealedLayers::new(&self.manager, self.files.vm, &self.paths, disk)
-                .await?
-                .table(tag);
-            table.run_io(|table| layers::remove_if_exists(&table.0)).await?;
-        }
         let base = match &header.base {
             Some(base) => Some(
                 self.manager
@@ -257,7 +264,13 @@ impl LayerReceiver {
         let volume = self.paths.volume(disk)?;
         let saved = self.paths.resume_part(disk, &key).await?;
         let part = layers::part_path(&volume, &key, saved);
+        let sealed = SealedLayers::new(&self.manager, self.files.vm, &self.paths, disk).await?;
+        let table = layers::parse_tag(&destination, LAYER_INFIX).map(|tag| sealed.table(tag));
         if saved == 0 {
+            if let Some(table) = &table {
+                // An earlier layer with this tag may have had other clusters.
+                table.run_io(ChecksumTable::remove).await?;
+            }
             let qemu_img = &self.manager.context.qemu_img;
             match base {
                 Some(base) => qemu_img.create_overlay(&part, &base, header.size_bytes).await?,
@@ -283,6 +296,7 @@ impl LayerReceiver {
             writer: writer?,
             volume,
             destination,
+            table,
             key,
             saved,
             saved_at: Instant::now(),
@@ -308,6 +322,10 @@ impl LayerReceiver {
         let layer = self.layer.as_mut().ok_or_else(invalid_message)?;
         let written = layer.writer.write(extent.offset, extent.length, &extent.data).await;
         discard_part_on_error(&layer.path(), written).await?;
+        if let Some(table) = layer.table.as_ref().filter(|_| !extent.lost_clusters.is_empty()) {
+            let lost = Vec::from_iter(extent.lost_clusters.iter().map(|cluster| (*cluster, LOST)));
+            table.run_io(move |table| table.write_durably(&lost)).await?;
+        }
         self.received_bytes += extent.data.len() as u64;
         if layer.saved_at.elapsed() >= SAVE_INTERVAL {
             let end = extent.offset.saturating_add(extent.length.into());

@@ -1,11 +1,4 @@
-//! The sending side of a resync. It sends the sealed layers that the replica lacks.
-//!
-//! ```text
-//!   running   [seal] -> send -> one pause: seal, and attach the replica's empty overlays -> send the rest -> activate
-//!   off        seal  -> send ---------------------------------------------------------------------------> activate
-//! ```
-//! Nothing is copied in the pause. After it, the guest's writes reach the replica directly, so the rest no longer
-//! grows. If the guest writes faster than the link, the pause comes early.
+//! The sending side of a resync. It executes the steps of [`plasmavmc_core::disks::resync`].
 //!
 //! A raw disk has no layers. It is sent whole, for a cold migration, and only while the VM is off.
 
@@ -14,10 +7,11 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_core::disks::resync::{self, Sealed, SenderInput, SenderStep};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::edit_restore_points;
-use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose};
-use plasmavmc_core::snapshots::tree::LayerTransfer;
+use plasmavmc_core::snapshots::seals::{self, SealPurpose, TrustedSeals};
+use plasmavmc_core::snapshots::tree::{LayerTransfer, LayerTree};
 use plasmavmc_kvm::images::layers::MAX_LAYERS;
 use plasmavmc_kvm::layers::{LayerChain, LayerError};
 use plasmavmc_kvm::machine::Machine;
@@ -28,12 +22,13 @@ use plasmavmc_proto::node::{
     DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
 };
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
+use plasmavmc_types::{Disk, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, ShortName, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::{KeeperDeps, KeeperError, discard};
 use crate::layers::peer::{PeerStream, next_message};
+use crate::layers::verify::{Mended, Verifier};
 use crate::layers::{DisksError, VmPaths, layered_disks, new_seal_id, open_chains};
 use crate::locks::VmDiskLock;
 
@@ -219,13 +214,19 @@ impl ResyncTarget {
         )
         .await?;
         let inventory = stream.receive(RESPONSE_TIMEOUT).await?.seals.into_iter();
-        let remote = inventory.map(|(disk, seals)| (disk, seals.ids.iter().filter_map(|id| id.parse().ok()).collect()));
+        let remote = inventory.filter_map(|(disk, seals)| {
+            Some((
+                disk.parse().ok()?,
+                seals.ids.iter().filter_map(|id| id.parse().ok()).collect(),
+            ))
+        });
         let _no_merges = disks.context.vm_locks.inhibit_merges(self.vm);
         let mut sender = LayerSender {
             target: &self,
             paths,
             stream,
             remote: remote.collect(),
+            sealed: Sealed::Nothing,
             source,
             last_seal: new_seal_id(),
             sent_bytes: 0,
@@ -242,7 +243,8 @@ struct LayerSender<'a> {
     paths: VmPaths,
     stream: PeerStream<SyncReplicaRequest, OpenReplicaResponse>,
     /// The seals that each disk of the replica has.
-    remote: BTreeMap<String, BTreeSet<OperationId>>,
+    remote: BTreeMap<ShortName, BTreeSet<OperationId>>,
+    sealed: Sealed,
     /// Taken when the replica is attached.
     source: Option<ResyncSource>,
     /// The replica misses no write after this seal.
@@ -253,27 +255,75 @@ struct LayerSender<'a> {
 
 impl LayerSender<'_> {
     async fn run(&mut self) -> Result<(), KeeperError> {
-        let ResyncTarget { deps, vm, host, .. } = self.target;
-        let is_off = self.source.is_none();
-        // First what exists, so that a replica that keeps failing causes no further seals.
-        self.send_missing_layers().await?;
-        if is_off {
-            self.check_space(self.active_bytes().await?).await?;
-            deps.disks.seal(*vm, self.last_seal, SealPurpose::Resync(*host)).await?;
-            for disk in Vec::from_iter(self.target.spec.raw_disks()) {
-                self.send_layer(disk, None).await?;
+        let (
+            ResyncTarget {
+                deps, vm, host, spec, ..
+            },
+            is_off,
+        ) = (self.target, self.source.is_none());
+        let (disks, vm, to) = (&deps.disks, *vm, *host);
+        let (mut trees, mut trees_after) = (Vec::new(), None);
+        loop {
+            if trees_after.replace(self.sealed) != Some(self.sealed) {
+                trees.clear();
+                for disk in layered_disks(spec) {
+                    trees.push((disk.name.clone(), disks.settled_tree(vm, &self.paths, disk).await?));
+                }
             }
-        } else if self.source.is_some() && deps.disks.changes_since(*vm, |_| true).await?.0 > SMALL_CHANGE_BYTES {
-            deps.disks.seal(*vm, new_seal_id(), SealPurpose::Resync(*host)).await?;
-            self.send_missing_layers().await?;
+            match self.next_step(&trees, is_off).await? {
+                SenderStep::Pin(needed) => {
+                    let pin = |set: ReplicaSet<'_>| seals::pin_for_resync(&set, to, &needed);
+                    disks
+                        .commit_change(|view| Ok(ReplicaSet::for_vm(view, vm).and_then(pin)))
+                        .await?;
+                }
+                SenderStep::Send(name, transfer) => {
+                    let disk = spec.disks.iter().find(|disk| disk.name == name);
+                    self.send_layer(disk.ok_or(DisksError::VmInTransition)?, Some(&transfer))
+                        .await?;
+                    self.remote.entry(name).or_default().insert(transfer.seal);
+                }
+                SenderStep::SealEarly => {
+                    disks.seal(vm, new_seal_id(), SealPurpose::Resync(to)).await?;
+                    self.sealed = Sealed::Early;
+                }
+                SenderStep::SealOffline => {
+                    self.check_space(self.active_bytes().await?).await?;
+                    disks.seal(vm, self.last_seal, SealPurpose::Resync(to)).await?;
+                    self.sealed = Sealed::Last;
+                    for disk in Vec::from_iter(spec.raw_disks()) {
+                        self.send_layer(disk, None).await?;
+                    }
+                }
+                SenderStep::Attach => self.attach().await?,
+                SenderStep::Activate => {
+                    disks.send_firmware_snapshots(vm, spec, to).await?;
+                    self.call(Step::Activate(self.last_seal.to_string())).await?;
+                    return Ok(disks.send_firmware_state(vm, to).await?);
+                }
+            }
         }
-        self.attach().await?;
-        self.send_missing_layers().await?;
-        deps.disks
-            .send_firmware_snapshots(*vm, &self.target.spec, *host)
-            .await?;
-        self.call(Step::Activate(self.last_seal.to_string())).await?;
-        Ok(deps.disks.send_firmware_state(*vm, *host).await?)
+    }
+
+    async fn next_step(&mut self, trees: &[(ShortName, LayerTree)], is_off: bool) -> Result<SenderStep, DisksError> {
+        let ResyncTarget { deps, vm, host, .. } = self.target;
+        let unsealed_bytes = match self.sealed {
+            Sealed::Nothing if !is_off => deps.disks.changes_since(*vm, |_| true).await?.0,
+            _ => 0,
+        };
+        deps.disks.with_view(|view| {
+            Ok(resync::next_step(&SenderInput {
+                set: &ReplicaSet::for_vm(view, *vm).ok_or(DisksError::VmInTransition)?,
+                to: *host,
+                is_off,
+                sealed: self.sealed,
+                last_seal: self.last_seal,
+                trusted: &TrustedSeals::for_vm(view, *vm),
+                trees,
+                remote: &self.remote,
+                unsealed_bytes,
+            }))
+        })
     }
 
     async fn call(&mut self, step: Step) -> Result<OpenReplicaResponse, KeeperError> {
@@ -295,35 +345,6 @@ impl LayerSender<'_> {
         Ok(by_disk)
     }
 
-    async fn send_missing_layers(&mut self) -> Result<(), KeeperError> {
-        let ResyncTarget {
-            deps, vm, spec, host, ..
-        } = self.target;
-        let mut trees = Vec::new();
-        for disk in layered_disks(spec) {
-            trees.push((disk, deps.disks.settled_tree(*vm, &self.paths, disk).await?));
-        }
-        loop {
-            let trusted = deps.disks.trusted_seals(*vm);
-            let needed = trees
-                .iter()
-                .flat_map(|(disk, tree)| tree.resync_seals(&trusted, self.remote_seals(disk)));
-            let mut needed = Vec::from_iter(needed);
-            needed.push(self.last_seal);
-            deps.disks
-                .commit_change(|view| {
-                    Ok(ReplicaSet::for_vm(view, *vm).and_then(|set| seals::pin_for_resync(&set, *host, &needed)))
-                })
-                .await?;
-            let next = trees
-                .iter()
-                .find_map(|(disk, tree)| Some((*disk, tree.next_transfer(&trusted, self.remote_seals(disk))?)));
-            let Some((disk, transfer)) = next else { return Ok(()) };
-            self.send_layer(disk, Some(&transfer)).await?;
-            self.remote_seals(disk).insert(transfer.seal);
-        }
-    }
-
     /// The resync does not wait long for the store: the next report replaces this one.
     async fn report_progress(&mut self, left_bytes: u64) {
         let ResyncTarget { deps, vm, export, .. } = self.target;
@@ -339,16 +360,13 @@ impl LayerSender<'_> {
         self.reported_at = Instant::now();
     }
 
-    fn remote_seals(&mut self, disk: &Disk) -> &mut BTreeSet<OperationId> {
-        self.remote.entry(disk.name.to_string()).or_default()
-    }
-
     /// Without `transfer`, it sends a whole raw disk.
     async fn send_layer(&mut self, disk: &Disk, transfer: Option<&LayerTransfer>) -> Result<(), KeeperError> {
         let deps = &self.target.deps;
         let tags = transfer.map(|transfer| transfer.tags.clone()).unwrap_or_default();
         let layers = self.paths.flush_layers(disk, tags).await?;
         let mut reader = deps.disks.disk_tools().open_delta(disk, &self.paths.0, &layers).await?;
+        let verifier = Verifier::new(&deps.disks, self.target.vm, &self.paths, disk, &layers).await?;
         let header = LayerHeader {
             disk: disk.name.to_string(),
             seal: transfer.map(|transfer| transfer.seal.to_string()),
@@ -360,7 +378,16 @@ impl LayerSender<'_> {
             .await?;
         let mut allowed_bytes = self.active_bytes().await?.values().sum::<u64>() + MAX_BACKLOG_GROWTH_BYTES;
         let mut checked_at = Instant::now();
-        while let Some((range, data)) = reader.next_chunk().await? {
+        while let Some((range, data)) = verifier.note_failure(reader.next_chunk().await).await? {
+            let Mended {
+                data,
+                lost,
+                has_asked_all,
+            } = verifier.mend(range.start, data).await?;
+            // Otherwise the VM gets its replica, which knows of the damage, too.
+            if let Some(cluster) = lost.first().filter(|_| !has_asked_all) {
+                return Err(verifier.damage_error(*cluster).into());
+            }
             let bytes = data.len() as u64;
             if let Some(limit_mb) = deps.context.resync_mb {
                 sleep_until(deps.resync_budget.reserve(bytes, limit_mb.get())).await;
@@ -369,6 +396,7 @@ impl LayerSender<'_> {
                 offset: range.start,
                 length: (range.end - range.start) as u32,
                 data,
+                lost_clusters: lost,
             };
             self.stream
                 .send(SyncReplicaRequest {
@@ -405,6 +433,7 @@ impl LayerSender<'_> {
             ..
         } = self.target;
         let seal = self.last_seal;
+        self.sealed = Sealed::Last;
         self.check_space(self.active_bytes().await?).await?;
         deps.disks
             .commit_change(|view| Ok(seals::pin(view, *vm, seal, &[*host])))

@@ -353,6 +353,7 @@ fn start_disk_manager(
         context: Arc::clone(&provisioner.disks),
         machines: Arc::clone(&machines.machines),
         tls: Arc::clone(&deps.tls),
+        owners: Arc::default(),
     };
     // It may end at any step, as the process may.
     task::spawn(stop.clone().run_until_cancelled_owned(disks.clone().run_maintenance()));

@@ -30,9 +30,9 @@ use plasmavmc_proto::node::{
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
-    FirmwareArchive, KeepImagesRequest, KeepImagesResponse, OpenRepositoryRequest, OpenRepositoryResponse,
-    ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest, StoreFirmwareStateRequest,
-    StoreFirmwareStateResponse, UsbData,
+    CompareChecksumsRequest, CompareChecksumsResponse, FirmwareArchive, KeepImagesRequest, KeepImagesResponse,
+    OpenRepositoryRequest, OpenRepositoryResponse, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest,
+    StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData,
 };
 use plasmavmc_types::{PoolName, ReplicaEpoch, Repository, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -209,6 +209,16 @@ impl Node for NodeService {
                 .await
                 .map_err(ApiError::from),
         )
+    }
+
+    async fn compare_checksums(
+        &self,
+        request: Request<CompareChecksumsRequest>,
+    ) -> RpcResult<CompareChecksumsResponse> {
+        let compared = require_disks(&self.local)?
+            .compare_checksums(request.into_inner())
+            .await;
+        to_rpc_result(compared.map_err(ApiError::from))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {

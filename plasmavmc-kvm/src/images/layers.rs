@@ -134,6 +134,25 @@ pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> 
     Ok(tree)
 }
 
+/// The same for a volume with this image. If the name of a backing layer is damaged, its layer looks like a lowest one,
+/// and those below like unused ones. So among several lowest layers, one that names another image counts as damaged.
+pub fn read_checked_tree(volume: &Path, image: Option<&Path>) -> io::Result<BTreeMap<String, Option<String>>> {
+    let mut tree = read_tree(volume)?;
+    if tree.values().filter(|below| below.is_none()).count() > 1 {
+        for (tag, below) in tree.iter_mut().filter(|(_, below)| below.is_none()) {
+            let path = if tag.is_empty() {
+                volume.to_owned()
+            } else {
+                sibling_path(volume, LAYER_INFIX, tag)
+            };
+            if layer_backing(&path)?.is_some_and(|name| name.file_name() != image.and_then(Path::file_name)) {
+                *below = Some(tag.clone());
+            }
+        }
+    }
+    Ok(tree)
+}
+
 /// The files of one kind that a volume has, whether its chain uses them or not.
 pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();

@@ -119,6 +119,14 @@ pub enum RepositoryTask {
 }
 
 impl DiskTask {
+    /// A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
+    pub const fn only_reads(&self) -> bool {
+        matches!(
+            self,
+            Self::Backup { .. } | Self::Test { .. } | Self::Export | Self::Scrub
+        )
+    }
+
     const fn verb(&self) -> &'static str {
         match self {
             Self::Snapshot { .. } => "snapshot",

@@ -103,7 +103,7 @@ const WORDS: Record<string, string> = {
   NOT_MOVABLE: 'The disks stay where they are. %',
   NOT_PULLED: 'The image was not added. %',
   NOT_READY: 'The guest did not become ready in time. Check its console.',
-  NOT_REPLICATED: 'The VM has no replica. Turn on replication under Options.',
+  POOL_SCRUBS_ITSELF: 'The disks of this VM are in Ceph, which checks them itself.',
   'NOT_RESTARTED NOT_STARTED': 'The VM has not come up in time. Check its console and its Placement tab.',
   NO_ACME: 'Only a certificate from ACME can be renewed here. Upload a new one instead.',
   NO_CHECKSUM: 'An image has no known checksum. Download it under Images first, where you can allow that. %',

@@ -334,8 +334,7 @@ fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
     let mut cluster = with_replica(ReplicaState::InSync);
     let created_ms = cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms();
     let due = |cluster: &Cluster, interval, day: u64| {
-        let set = crate::replicas::ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap();
-        crate::snapshots::scrub::due_scrub(&set, host_id(1), interval, created_ms + day * DAY_MS)
+        crate::snapshots::scrub::due_scrub(&cluster.view, vm_id(1), host_id(1), interval, created_ms + day * DAY_MS)
     };
     assert_eq!([due(&cluster, 30, 29), due(&cluster, 0, 99)], [None, None]);
     let mut report = due(&cluster, 30, 30).unwrap();

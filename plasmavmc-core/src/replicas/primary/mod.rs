@@ -60,6 +60,12 @@ pub enum GuestRunState {
     Off,
 }
 
+/// Whether to resume a guest that a failed write has paused. `retry_at` is `None` after it was resumed without
+/// replicas: the error is that of the own disk then, unless a replica has joined since.
+pub fn is_retry_due<T: PartialOrd>(retry_at: Option<T>, now: T, has_replicas: bool) -> bool {
+    retry_at.map_or(has_replicas, |at| at <= now)
+}
+
 /// A replica in QEMU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttachedReplica {

@@ -185,12 +185,6 @@ impl PoolDriver for DirectoryDriver {
         .await
     }
 
-    async fn prune(&self, volume: &Path, trusted: &TrustedSeals, _: &BTreeSet<String>) -> Result<()> {
-        let trusted = trusted.clone();
-        self.run_io(volume, move |volume| remove_unused_layers(volume, &trusted))
-            .await
-    }
-
     async fn open_reader(&self, disk: &Disk, resources: &VmResources) -> Result<DiskReader> {
         Ok(self.tools().open_reader(disk, resources, None).await?)
     }
@@ -307,9 +301,9 @@ pub async fn check_seal_files(volume: &Path, trusted: &TrustedSeals, seal: Opera
 }
 
 /// Removes the branches that nobody keeps.
-pub fn remove_unused_layers(volume: &Path, trusted: &TrustedSeals) -> io::Result<()> {
+pub fn remove_unused_layers(volume: &Path, image: Option<&Path>, trusted: &TrustedSeals) -> io::Result<()> {
     layers::remove_unfinished_seal(volume)?;
-    let tree = LayerTree(layers::read_tree(volume)?);
+    let tree = LayerTree(layers::read_checked_tree(volume, image)?);
     let remove = |tag| layers::remove_if_exists(&layers::sibling_path(volume, LAYER_INFIX, tag));
     tree.unused(trusted).into_iter().try_for_each(remove)
 }
@@ -372,6 +366,27 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn no_layer_is_removed_below_one_whose_backing_name_has_become_other_text() {
+        let pool = tempfile::tempdir().unwrap();
+        pool_fs::register(pool.path());
+        let volume = pool.path().join("web");
+        let below = layers::sibling_path(&volume, LAYER_INFIX, &"a".repeat(32));
+        let trusted = TrustedSeals::for_vm(&Default::default(), VmId::from_uuid(uuid::Uuid::nil()));
+        for (backing, stays) in [
+            (format!("web.lbyer-{}", "a".repeat(32)), true),
+            ("image-1".to_owned(), false),
+        ] {
+            for (file, backing) in [(&volume, backing.as_str()), (&below, "image-1")] {
+                let mut qemu_img = Command::new("qemu-img");
+                qemu_img.args(["create", "-qu", "-f", "qcow2", "-F", "qcow2", "-b", backing]);
+                assert!(qemu_img.arg(file).arg("1M").status().unwrap().success());
+            }
+            remove_unused_layers(&volume, Some(&pool.path().join("image-1")), &trusted).unwrap();
+            assert_eq!(below.exists(), stays);
+        }
+    }
+
     #[tokio::test]
     async fn a_link_in_place_of_a_snapshot_is_named_and_no_layer_below_it_is_removed() {
         let pool = tempfile::tempdir().unwrap();
@@ -397,7 +412,7 @@ mod tests {
         std::os::unix::fs::symlink("elsewhere", &link).unwrap();
         let error = check_seal_files(&volume, &trusted, seal).await.unwrap_err().to_string();
         assert_eq!(error, format!("{}: not a regular file", link.display()));
-        remove_unused_layers(&volume, &trusted).unwrap();
+        remove_unused_layers(&volume, None, &trusted).unwrap();
         assert!(below.exists());
 
         // Once the snapshot is deleted, both go.
@@ -405,7 +420,7 @@ mod tests {
             snapshots: Vec::new(),
             ..trusted
         };
-        remove_unused_layers(&volume, &deleted).unwrap();
+        remove_unused_layers(&volume, None, &deleted).unwrap();
         assert!(!below.exists() && !link.is_symlink());
     }
 }

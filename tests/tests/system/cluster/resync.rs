@@ -69,7 +69,7 @@ damage() {
 }
 scrub() { plasmavmc vm scrub db; }
 create --disk pool=default,size=8G
-io 1 'write -P 1 0 4M'; refuses 'has no replica' scrub; plasmavmc vm snapshot create db one
+io 1 'write -P 1 0 4M'; says 'h1: 4 MiB checked, no damage' scrub; plasmavmc vm snapshot create db one
 io 1 'write -P 2 7G 1M'; io 1 'write -z 1M 1M'; plasmavmc vm update db --replicas 2; protected; plasmavmc vm start db; protected
 says 'h1: 5 MiB checked, no damage; h2: 5 MiB checked, no damage' scrub
 "#;
@@ -81,9 +81,9 @@ fn a_scrub_repairs_each_replica_from_the_other_and_never_from_a_damaged_one() {
             # A merge must not turn damaged data into the truth.
             plasmavmc vm snapshot delete db one; soon layers . 1
             says 'h1: .* 64 KiB repaired.*h2: .* 128 KiB repaired' scrub; soon identical; soon io 1 'read -P 1 0 1M' -rU
-            soon says 'scrub found a problem .* db on host h2' plasmavmc cluster status
+            soon says 'scrub found a problem .* db on host h2 .disk .* in pool default' plasmavmc cluster status
 
-            damage 1 3; damage 2 3; refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*backup' scrub
+            damage 1 3; damage 2 3; refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*has no backup' scrub
             says 'not protected: a scrub found damaged data' plasmavmc vm get db; says 'state +running' plasmavmc vm get db";
         script(cluster, 0, &format!("{DAMAGE}{steps}")).await
     });
@@ -93,16 +93,55 @@ mod slow {
     use super::*;
 
     #[test]
-    fn damaged_metadata_is_reported_and_the_intact_replica_is_kept() {
+    fn a_vm_migrates_away_from_a_replica_that_cannot_be_repaired_which_is_then_rebuilt() {
         with_a_witness(async |cluster, _| {
             let steps = r#"
                 # The L1 table is the fourth cluster.
                 dd if=/dev/zero of=$(ls -S ${POOLS[1]}/*layer-* | head -1) bs=512 seek=384 count=1 conv=notrunc,fsync
-                refuses 'h1: .* damaged and not repaired; h2: .* no damage.*migrate' scrub
-                plasmavmc vm update db --replicas 1; plasmavmc vm stop db --force; plasmavmc vm migrate db h2 --cold
-                is_gone() { ! volumes 1; }; soon is_gone
-                plasmavmc vm update db --replicas 2; protected; says 'no damage.*no damage' scrub; soon io 1 'read -P 1 0 1M' -rU"#;
+                refuses 'h1: .* damaged and not repaired; h2: .* no damage.*rebuilt' scrub
+                on h2; protected; soon says 'no damage.*no damage' scrub; soon io 1 'read -P 1 0 1M' -rU
+
+                rm $(ls -S ${POOLS[2]}/*layer-* | head -1); refuses 'h2: .*No such file' scrub
+                on h1; protected; soon says 'no damage.*no damage' scrub; soon identical; says 'state +running' plasmavmc vm get db"#;
             script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+        });
+    }
+
+    #[test]
+    fn damage_that_no_scrub_has_seen_reaches_neither_a_backup_nor_a_new_replica() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"
+                plasmavmc backup target add nas $LAB/nas
+                is_restored() {
+                    plasmavmc backup restore db --as copy --host h1
+                    qemu-io -rU -c 'read -P 1 0 1M' -c 'read -P 1 2M 2M' $(volumes 1 | grep copy); plasmavmc vm delete copy --force --yes
+                }
+                damage 1 2; plasmavmc backup create db; is_restored
+                soon says 'db on host h1.* 64 KiB repaired' plasmavmc cluster status; soon identical
+
+                # The only copy is damaged. The VM gets a replica all the same, which knows of the damage.
+                plasmavmc vm update db --replicas 1; is_gone() { ! volumes 2; }; soon is_gone
+                damage 1 3; refuses 'damaged at 3072 KiB on host h1.*last good backup' plasmavmc vm export db out
+                plasmavmc vm update db --replicas 2; soon identical
+                soon refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*last good backup' scrub"#;
+            script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+        });
+    }
+
+    #[test]
+    fn damage_that_a_write_has_copied_up_is_repaired_from_the_replica() {
+        with_a_witness(async |cluster, client| {
+            let request = CreateVmRequest {
+                replicas: 2,
+                ..with_disk("db", "default")?
+            };
+            let host = cluster.host_index(&client.create_running(request).await?.host)?;
+            let steps = r#"protected; put db precious; plasmavmc vm scrub db
+                layer=$(grep -l precious $POOL/*.layer-*); at=$(grep -abom1 precious $layer | cut -d: -f1)
+                printf x | dd of=$layer bs=1 seek=$at conv=notrunc,fsync
+                guest db 'echo beside | dd of=/dev/vda bs=4k seek=1 conv=sync,fsync oflag=direct'; refuses mismatch identical
+                says '128 KiB repaired' plasmavmc vm scrub db; identical; has db precious"#;
+            script(cluster, host, steps).await
         });
     }
 
@@ -118,7 +157,7 @@ mod slow {
                 # The offset of the L1 table: QEMU cannot open the layer, and no scrub has seen that.
                 overwrite <(printf damaged!) 5 1; resync; is_clean
                 # The L1 table itself: the layer opens, so only the report tells the resync.
-                overwrite /dev/zero 24576 64; refuses 'h2: .* damaged and not repaired' scrub; resync; is_clean
+                overwrite /dev/zero 24576 64; refuses 'h2: .* damaged and not repaired' scrub; soon identical; protected; soon is_clean
                 # The reference counts, and the header.
                 overwrite /dev/zero 16384 64; refuses 'h2: .*metadata .* is damaged' scrub; rebuilt 1
                 overwrite /dev/zero 0 64; refuses 'h2: .*has no qcow2 header' scrub; rebuilt 2

@@ -80,7 +80,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
       <div class="toolbar">
         <span class="muted">Snapshots are stored with the disks, and do not replace backups.</span>
         <div class="buttons">
-          {isOperator.value && vm.replication && (
+          {isOperator.value && (
             <Button icon={SearchCheck} onClick={() => scrub(vm)}>
               Check disks and snapshots for damage…
             </Button>
@@ -129,7 +129,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
 
 function scrub({ id, name }: Vm) {
   const consequence =
-    'Each host reads its copy of the disks and snapshots, and repairs damage from the other copy. The VM keeps running.';
+    'Each host reads its copy of the disks and snapshots, and repairs damage from the other copy, if there is one. The VM keeps running.';
   confirm(`Check the disks of ${name} for damage (scrub)?`, consequence, 'Check', () => api.snapshots.scrubVm({ id }), {
     isDangerous: false,
   });

@@ -226,7 +226,7 @@ mod slow {
                 "removes vm restart $vm --force; soon says 'replicas +protected' plasmavmc vm get $vm",
             ),
             (
-                r#"replicated; existing "$POOL/.copy.$id/d.checksums-*""#,
+                r#"replicated; existing "$POOL/.copy.$id/*.checksums-*""#,
                 "plasmavmc vm snapshot create $vm three; soon is_met; try vm scrub $vm",
             ),
             ("replicated; files $POOL/firmware.$id.received", "replica_meets"),

@@ -1,0 +1,391 @@
+//! What the owner of a VM's disks does next. Each host that has the disks runs one owner for them.
+//!
+//! The owner works in rounds. A round begins when something has changed, and asks [`Owner::next_action`] until that
+//! returns nothing. All that a round needs is in the store and the files, so after a crash the next round just goes on.
+//!
+//! ```text
+//!   round    prune -> settle -> inspect -> checkpoint -> record -> compare -> merge -> release pins -> scrub -> report
+//!   merge    move checksums -> copy -> flush -> finalize -> close;  after a failure, only close
+//!   scrub    verify -> repair -> compare -> check the files -> report
+//! ```
+//! Must never: drop a layer before the one below is flushed; merge into a layer whose checksums could still decide a
+//! comparison; change or remove a layer that an operation or a resync reads.
+
+pub mod compare;
+pub mod resync;
+mod scrub;
+pub mod seal;
+mod upkeep;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{DiskTask, HostId, OperationId, ScrubReport, ShortName, VmId};
+
+use crate::disk_space::FilesystemSpace;
+use crate::replicas::ReplicaSet;
+use crate::snapshots::seals::{SealPurpose, WriteLoad};
+use crate::snapshots::tree::LayerTree;
+use crate::snapshots::{self, VmDisks};
+use crate::view::ClusterView;
+
+/// The time between two rounds if nothing changes, and if work had to wait.
+const IDLE_PAUSE_MS: u64 = 60_000;
+pub const RETRY_PAUSE_MS: u64 = 5000;
+
+/// By the number of the cluster.
+pub type Checksums = BTreeMap<u64, u64>;
+/// Each cluster of this size has a checksum.
+pub const CLUSTER_BYTES: u64 = 64 << 10;
+
+/// What the disks of a VM are to a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Running,
+    Stopped,
+    Replica,
+}
+
+/// `None`: the layers are not this host's to look after now.
+pub fn role(view: &ClusterView, vm: VmId, host: HostId) -> Option<Role> {
+    let stored = view.vms.get(&vm)?;
+    let is_replica = |set: ReplicaSet<'_>| set.primary() != host && set.is_in_sync(host);
+    let role = if stored.host() == Some(host) {
+        let disks = VmDisks::for_vm(view, vm)
+            .ok()
+            .filter(|it| it.check_not_busy().is_ok())?;
+        if disks.is_off() || disks.is_idle() {
+            Role::Stopped
+        } else {
+            Role::Running
+        }
+    } else {
+        (stored.migration.is_none() && ReplicaSet::for_vm(view, vm).is_some_and(is_replica)).then_some(Role::Replica)?
+    };
+    let is_taken = stored.live_restore().is_some()
+        || snapshots::active_image_job(view, vm).is_some()
+        || snapshots::disk_jobs(view, vm).any(|(_, work)| !work.only_reads());
+    (!is_taken).then_some(role)
+}
+
+/// Whether an operation reads layers by their names. They get their checksums meanwhile, and nothing else.
+pub fn has_reader(view: &ClusterView, vm: VmId) -> bool {
+    snapshots::disk_jobs(view, vm).any(|(_, work)| matches!(work, DiskTask::Backup { .. } | DiskTask::Export))
+}
+
+/// What an operation, or a server that has died, has left for the owner. It comes before any round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Completion {
+    /// The guest's file systems are still frozen.
+    Thaw,
+    Move,
+    Replacement,
+    /// QEMU still mirrors disks for a move that has ended.
+    CloseMirror,
+}
+
+/// What the VM's QEMU on this host is in the middle of.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QemuMarks {
+    pub is_quiesced: bool,
+    pub is_mirroring: bool,
+}
+
+/// In the order in which they are done. One that fails does not hold up the others.
+pub fn completions(view: &ClusterView, vm: VmId, host: HostId, qemu: QemuMarks) -> Vec<Completion> {
+    let next = if snapshots::disk_move::pending(view, vm, host).is_some() {
+        Some(Completion::Move)
+    } else if pending_replacement(view, vm, host).is_some() {
+        Some(Completion::Replacement)
+    } else {
+        let has_move = view.vms.get(&vm).is_some_and(|vm| vm.disk_move().is_some());
+        (qemu.is_mirroring && !has_move).then_some(Completion::CloseMirror)
+    };
+    let thaw = qemu.is_quiesced.then_some(Completion::Thaw);
+    thaw.into_iter().chain(next).collect()
+}
+
+/// The job whose staged files this host has to rename.
+pub fn pending_replacement(view: &ClusterView, vm: VmId, host: HostId) -> Option<OperationId> {
+    let vm = view.vms.get(&vm).filter(|vm| vm.involves_host(host))?;
+    vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
+    vm.restore_points.as_ref()?.value.replacing
+}
+
+/// The files of one disk that consists of layers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskFiles {
+    pub name: ShortName,
+    pub tree: LayerTree,
+    /// By tag.
+    pub layers: BTreeMap<String, LayerFile>,
+    /// Of its pool on this host.
+    pub headroom_bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LayerFile {
+    pub used_bytes: u64,
+    /// It also belongs to replaced disks.
+    pub has_other_link: bool,
+    /// `None` until all its checksums are recorded.
+    pub table: Option<Table>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Table {
+    /// It stays the same when a merge renames the table.
+    pub id: u64,
+    pub is_compared: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LayerName {
+    pub disk: ShortName,
+    pub tag: String,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct OwnerInput<'a> {
+    pub view: &'a ClusterView,
+    pub vm: VmId,
+    pub host: HostId,
+    pub role: Role,
+    pub now_ms: u64,
+    /// `None` until it is measured.
+    pub load: Option<WriteLoad>,
+    /// The fullest pool of the VM, on all its hosts.
+    pub pool: Option<FilesystemSpace>,
+    /// A resync reads layers by their names.
+    pub is_sending: bool,
+    /// With 0, it scrubs only on request, and when it has a reason.
+    pub scrub_days: u32,
+}
+
+impl OwnerInput<'_> {
+    fn may_change_layers(&self) -> bool {
+        !self.is_sending && !has_reader(self.view, self.vm)
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.pool.map_or(u64::MAX, FilesystemSpace::headroom_bytes)
+    }
+
+    /// The other hosts whose replicas are in sync.
+    fn peers(&self) -> Vec<HostId> {
+        let set = ReplicaSet::for_vm(self.view, self.vm);
+        set.iter().flat_map(|set| set.in_sync_except(self.host)).collect()
+    }
+}
+
+/// Who waits for work that reads or writes much.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    /// Space is short, so a slow guest is better than a paused one.
+    Urgent,
+    Normal,
+    /// It takes long, and nobody waits. A host does only a few of these at a time.
+    Background,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Remove the layers, snapshots and tables that nothing needs.
+    Prune,
+    /// Make the files and the program that has them open agree.
+    Settle,
+    Inspect,
+    /// Seal all disks, together with the replicas.
+    Checkpoint(SealPurpose),
+    /// Seal one disk here, so that its active layer can be merged into this one.
+    Seal(LayerName),
+    /// Record checksums for some time.
+    Record(LayerName, Urgency),
+    /// Compare the checksums of a layer with those that other hosts have for this seal: see [`compare`].
+    Compare(LayerName, OperationId, Vec<HostId>),
+    Merge(Merge),
+    ReleasePins,
+    /// Verify a layer for some time, from this cluster on. At 0, its metadata is checked first.
+    Verify(LayerName, u64, Urgency),
+    /// Fetch the clusters with these checksums from another host, and write them into the layer.
+    Repair(LayerName, Checksums),
+    /// Check that no layer of the disks or of their snapshots is lost.
+    CheckFiles,
+    /// Store the progress of a scrub, or its result.
+    ReportScrub {
+        report: ScrubReport,
+        is_finished: bool,
+    },
+    /// Store which snapshots this host has, and why it cannot merge.
+    Report(Option<String>),
+}
+
+/// A layer takes the data, and then the tag, of the one above.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Merge {
+    pub upper: LayerName,
+    pub lower: String,
+    pub step: MergeStep,
+    pub urgency: Urgency,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MergeStep {
+    /// The upper table takes the entries of the lower one, whose data is about to change.
+    MoveChecksums,
+    Copy,
+    Flush,
+    /// Drop the upper layer.
+    Finalize,
+    /// Rename the lower file, or cancel the merge. After a failure its page cache proves nothing, and is dropped.
+    Close {
+        has_failed: bool,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    Done,
+    Inspected(Vec<DiskFiles>),
+    /// Its time is up, or something else needs the disks. The next round goes on with it.
+    Interrupted,
+    /// The VM starts or stops, or the host has too much of such work.
+    Postponed,
+    Compared(compare::Comparison),
+    Verified {
+        /// `None`: the layer is done.
+        next_cluster: Option<u64>,
+        bytes: u64,
+        damaged: Checksums,
+    },
+    Repaired {
+        clusters: u64,
+        /// Whether every host with a replica has answered.
+        has_asked_all: bool,
+    },
+    Failed(Failure),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    pub text: String,
+    /// A file is missing or damaged.
+    pub is_in_files: bool,
+}
+
+/// What an owner remembers. It may be lost at any time.
+#[derive(Debug, Clone, Default)]
+pub struct Owner {
+    round: Round,
+    checkpoints: upkeep::Checkpoints,
+    /// Since when each layer has been waiting for the checksums of another host.
+    waiting_since_ms: BTreeMap<LayerName, u64>,
+    /// The layers that could not be compared.
+    uncompared: BTreeSet<LayerName>,
+    scrub: scrub::Scrubber,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Round {
+    is_pruned: bool,
+    is_settled: bool,
+    /// `None`: they have changed since they were inspected.
+    files: Option<Vec<DiskFiles>>,
+    has_sealed: bool,
+    merge: Option<Merge>,
+    has_released_pins: bool,
+    /// A failure ends the upkeep of the layers. The scrub goes on: damage may be the cause.
+    is_upkeep_over: bool,
+    is_scrub_over: bool,
+    problem: Option<String>,
+    /// Work is left, and the next round begins after this time.
+    pause_ms: Option<u64>,
+    is_over: bool,
+    is_postponed: bool,
+}
+
+impl Owner {
+    pub fn begin_round(&mut self, input: &OwnerInput<'_>) {
+        self.round = Round::default();
+        // A comparison must not change a layer that a backup has begun to read without one.
+        if !has_reader(input.view, input.vm) {
+            self.uncompared.clear();
+        }
+    }
+
+    /// `None`: the round has ended.
+    pub fn next_action(&mut self, input: &OwnerInput<'_>) -> Option<Action> {
+        if let Some(merge) = &self.round.merge {
+            return Some(Action::Merge(merge.clone()));
+        }
+        if self.round.is_over {
+            return None;
+        }
+        self.next_upkeep(input).or_else(|| self.next_scrub(input)).or_else(|| {
+            self.round.is_over = true;
+            let stored = || {
+                let mut points = snapshots::restore_points(input.view, input.vm);
+                points.merge_problems.remove(&input.host)
+            };
+            // A problem stays until a round has done everything.
+            let is_complete = self.round.pause_ms.is_none() || self.round.is_scrub_over;
+            let problem = self.round.problem.clone().or_else(|| stored().filter(|_| !is_complete));
+            (!has_reader(input.view, input.vm)).then_some(Action::Report(problem))
+        })
+    }
+
+    pub fn record(&mut self, input: &OwnerInput<'_>, action: &Action, outcome: Outcome) {
+        match outcome {
+            Outcome::Interrupted => self.end_round(0),
+            Outcome::Postponed => {
+                self.end_round(RETRY_PAUSE_MS);
+                self.round.is_postponed = true;
+            }
+            _ => {}
+        }
+        match action {
+            Action::Report(_) if outcome != Outcome::Done => self.continue_after(RETRY_PAUSE_MS),
+            Action::Verify(..) | Action::Repair(..) | Action::CheckFiles | Action::ReportScrub { .. } => {
+                self.record_scrub(action, outcome)
+            }
+            Action::Compare(layer, ..) if self.scrub.is_comparing(layer) => self.record_scrub(action, outcome),
+            _ => self.record_upkeep(input, action, outcome),
+        }
+    }
+
+    /// How long to wait after this round, unless something changes.
+    pub fn pause_ms(&self) -> u64 {
+        self.round.pause_ms.unwrap_or(IDLE_PAUSE_MS)
+    }
+
+    /// Whether this round has recorded and compared all checksums, as far as that is possible. A backup waits for that.
+    pub fn has_checked_layers(&self) -> bool {
+        self.round.pause_ms.is_none() || self.round.is_postponed
+    }
+
+    fn continue_after(&mut self, pause_ms: u64) {
+        self.round.pause_ms = Some(self.pause_ms().min(pause_ms));
+    }
+
+    fn end_round(&mut self, pause_ms: u64) {
+        self.continue_after(pause_ms);
+        self.round.is_over = true;
+    }
+}
+
+impl DiskFiles {
+    fn name_of(&self, tag: &str) -> LayerName {
+        LayerName {
+            disk: self.name.clone(),
+            tag: tag.to_owned(),
+        }
+    }
+
+    /// The sealed layers that can be opened. Each comes after its backing layers.
+    fn sealed(&self) -> impl Iterator<Item = (LayerName, LayerFile)> {
+        let tags = self.tree.sealed_tags().into_iter();
+        tags.filter_map(|tag| Some((self.name_of(tag), *self.layers.get(tag)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,276 @@
+//! The part of a round that verifies all sealed layers, and repairs them. A scrub takes many rounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{OperationId, ReplicaEpoch, ScrubReport};
+
+use super::compare::Comparison;
+use super::{
+    Action, CLUSTER_BYTES, Checksums, DiskFiles, Failure, LayerName, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS, Role,
+    Urgency,
+};
+use crate::replicas::ReplicaSet;
+use crate::snapshots::seals::TrustedSeals;
+use crate::snapshots::{restore_points, scrub};
+
+/// A scrub gives up after so many failures in a row.
+const MAX_FAILURES: u32 = 3;
+/// Other work that keeps failing must not cause one scrub after another.
+const MIN_INTERVAL_MS: u64 = 600_000;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Scrubber {
+    current: Option<Scrub>,
+    /// What has been found, also by comparisons before the scrub began.
+    found: ScrubReport,
+    repair: Option<(LayerName, Checksums)>,
+    has_repair_failed: bool,
+    /// The last replacement of the disks, and the export of a replica.
+    origin: (Option<OperationId>, Option<ReplicaEpoch>),
+    /// Other work has met damage.
+    pub has_reason: bool,
+    pub has_sealed: bool,
+    pub cannot_inspect: Option<Failure>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Scrub {
+    /// For which request and replica it runs.
+    due: ScrubReport,
+    /// The next cluster of each table, by its id. `None`: done.
+    positions: BTreeMap<u64, Option<u64>>,
+    compared: BTreeSet<u64>,
+    /// The layer of the last action, and the id of its table.
+    at: Option<(LayerName, u64)>,
+    is_comparing: bool,
+    has_progress: bool,
+    failures: u32,
+    /// It has ended, possibly with a failure.
+    end: Option<Option<Failure>>,
+}
+
+impl Scrubber {
+    fn record_repair(&mut self, outcome: &Outcome, is_scrubbing: bool) {
+        let (clusters, has_asked_all) = match *outcome {
+            Outcome::Repaired {
+                clusters,
+                has_asked_all,
+            } => (clusters, has_asked_all),
+            Outcome::Failed(_) => {
+                self.has_repair_failed = true;
+                (0, true)
+            }
+            _ => return,
+        };
+        let damaged = self.repair.take().map_or(0, |(_, damaged)| damaged.len() as u64);
+        self.found.repaired_bytes += clusters * CLUSTER_BYTES;
+        // A scrub that begins later finds the others again.
+        if is_scrubbing && damaged > clusters {
+            self.found.damaged_bytes += (damaged - clusters) * CLUSTER_BYTES;
+            self.found.is_outdated |= !has_asked_all;
+        }
+    }
+
+    /// Only sealed data has checksums. A requested scrub is sealed by its operation.
+    pub fn wants_seal(&self, input: &OwnerInput<'_>) -> bool {
+        let OwnerInput { view, vm, host, .. } = *input;
+        // In a shared pool, a VM that is off may start on another host at any time.
+        let is_shared = || {
+            let pools = view.vm_record(vm).map(|it| it.spec().own_pools());
+            pools.iter().flatten().any(|pool| view.is_shared_pool(pool))
+        };
+        !self.has_sealed
+            && scrub::is_scheduled(view, vm, host, input.scrub_days, input.now_ms)
+            && !scrub::has_operation(view, vm)
+            && (input.role == Role::Running || !is_shared())
+    }
+
+    /// What was found in other files says nothing about those of a restore, a revert or a resync.
+    pub fn forget_replaced_files(&mut self, input: &OwnerInput<'_>) {
+        let replaced_by = restore_points(input.view, input.vm).replaced.map(|it| it.job);
+        let set = ReplicaSet::for_vm(input.view, input.vm).filter(|_| input.role == Role::Replica);
+        let origin = (replaced_by, set.and_then(|set| Some(set.replica(input.host)?.export)));
+        if std::mem::replace(&mut self.origin, origin) != origin && self.found.damaged_bytes > 0 {
+            (self.current, self.repair) = (None, None);
+            (self.found.checked_bytes, self.found.damaged_bytes) = (0, 0);
+        }
+    }
+
+    pub fn next_repair(&mut self, files: &[DiskFiles]) -> Option<Action> {
+        self.repair
+            .take_if(|(layer, _)| files.iter().flat_map(DiskFiles::sealed).all(|(name, _)| name != *layer));
+        let (layer, damaged) = self.repair.clone()?;
+        Some(Action::Repair(layer, damaged))
+    }
+
+    pub fn is_comparing(&self, layer: &LayerName) -> bool {
+        let is_at = |scrub: &Scrub| scrub.is_comparing && scrub.at.as_ref().is_some_and(|(at, _)| at == layer);
+        self.current.as_ref().is_some_and(is_at)
+    }
+
+    pub fn add_damage(&mut self, layer: &LayerName, damaged: Checksums) {
+        if !damaged.is_empty() {
+            self.found.disks.insert(layer.disk.clone());
+            self.repair = Some((layer.clone(), damaged));
+        }
+    }
+
+    fn report(&self, scrub: &Scrub, last: Option<&ScrubReport>, now_ms: u64) -> Action {
+        let failure = scrub.end.clone().flatten();
+        // A repair gets a second try. If the drive fails every write, the replica is rebuilt, or the VM leaves it.
+        let tries_again = self.has_repair_failed && !last.is_some_and(ScrubReport::has_damage);
+        let report = ScrubReport {
+            replica: scrub.due.replica,
+            job: scrub.due.job,
+            finished_at_ms: now_ms,
+            is_unreadable: failure.as_ref().is_some_and(|it| it.is_in_files),
+            error: failure.map(|it| it.text),
+            is_outdated: self.found.is_outdated || tries_again,
+            ..self.found.clone()
+        };
+        let is_finished = scrub.end.is_some();
+        Action::ReportScrub { report, is_finished }
+    }
+}
+
+impl Scrub {
+    fn next_action(&mut self, input: &OwnerInput<'_>, files: &[DiskFiles], is_wanted: bool) -> Action {
+        let urgency = if is_wanted {
+            Urgency::Normal
+        } else {
+            Urgency::Background
+        };
+        let sealed = || files.iter().flat_map(DiskFiles::sealed);
+        for (name, layer) in sealed() {
+            // Without a table, only the metadata can be checked. Its damage may be the reason.
+            let id = layer.table.map(|it| it.id);
+            if let Some(from) = id.and_then(|id| self.positions.get(&id).copied()).unwrap_or(Some(0)) {
+                self.at = id.map(|id| (name.clone(), id));
+                return Action::Verify(name, from, urgency);
+            }
+        }
+        let (trusted, peers) = (TrustedSeals::for_vm(input.view, input.vm), input.peers());
+        for (name, layer) in sealed().filter(|_| !peers.is_empty()) {
+            if let (Some(table), Some(seal)) = (layer.table, trusted.tags.get(&name.tag))
+                && !self.compared.contains(&table.id)
+            {
+                (self.at, self.is_comparing) = (Some((name.clone(), table.id)), true);
+                return Action::Compare(name, *seal, peers);
+            }
+        }
+        Action::CheckFiles
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        self.failures += 1;
+        if self.failures >= MAX_FAILURES {
+            self.end = Some(Some(failure));
+        }
+    }
+}
+
+impl Owner {
+    pub(super) fn next_scrub(&mut self, input: &OwnerInput<'_>) -> Option<Action> {
+        let (OwnerInput { view, vm, host, .. }, state) = (*input, &mut self.scrub);
+        let cannot_inspect = state.cannot_inspect.take();
+        // An operation seals first, and then asks for its scrub.
+        let is_about_to_ask = scrub::has_operation(view, vm) && scrub::requested_by(view, vm).is_none();
+        if !input.may_change_layers() || is_about_to_ask || self.round.is_scrub_over && state.current.is_none() {
+            return None;
+        }
+        let last = scrub::last_report(view, vm, host);
+        let has_told = |it: &ScrubReport| it.has_failed() || input.now_ms.abs_diff(it.finished_at_ms) < MIN_INTERVAL_MS;
+        state.has_reason &= !last.is_some_and(has_told);
+        let has_reason = state.has_reason || !state.found.disks.is_empty();
+        let due = scrub::due_scrub(view, vm, host, input.scrub_days, input.now_ms)
+            .or_else(|| scrub::empty_report(view, vm, host).filter(|_| has_reason));
+        if state.current.take_if(|it| Some(&it.due) != due.as_ref()).is_some() {
+            // What was repaired stays worth telling. The rest is found again.
+            (
+                state.found.checked_bytes,
+                state.found.damaged_bytes,
+                state.found.differing_bytes,
+            ) = (0, 0, 0);
+        }
+        let due = due?;
+        let is_wanted = due.job.is_some() || state.has_reason || last.is_some_and(|it| it.is_outdated);
+        let mut scrub = state.current.take().unwrap_or(Scrub {
+            due,
+            ..Scrub::default()
+        });
+        if let Some(failure) = cannot_inspect {
+            scrub.fail(failure);
+            self.round.is_scrub_over = true;
+            self.round.pause_ms = Some(RETRY_PAUSE_MS);
+        }
+        let action = if scrub.end.is_some() || std::mem::take(&mut scrub.has_progress) && scrub.due.job.is_some() {
+            Some(state.report(&scrub, last, input.now_ms))
+        } else {
+            let files = self.round.files.as_deref().filter(|_| !self.round.is_scrub_over);
+            files.map(|files| scrub.next_action(input, files, is_wanted))
+        };
+        state.current = Some(scrub);
+        action
+    }
+
+    pub(super) fn record_scrub(&mut self, action: &Action, outcome: Outcome) {
+        if matches!(action, Action::Repair(..)) {
+            // Others have had the disks meanwhile.
+            (self.round.files, self.round.is_settled) = (None, false);
+        }
+        let state = &mut self.scrub;
+        let mut idle = Scrub::default();
+        let is_running = state.current.is_some();
+        let mut scrub = state.current.take();
+        let current = scrub.as_mut().unwrap_or(&mut idle);
+        let at = current.at.take();
+        current.is_comparing = false;
+        let mut pause_ms = None;
+        match (action, outcome) {
+            (Action::ReportScrub { is_finished: true, .. }, Outcome::Done) => {
+                *state = Scrubber::default();
+                self.round.is_scrub_over = true;
+                // A checkpoint may have to follow.
+                return self.continue_after(RETRY_PAUSE_MS);
+            }
+            (Action::ReportScrub { .. }, Outcome::Failed(_)) => self.round.is_over = true,
+            (
+                Action::Verify(layer, ..),
+                Outcome::Verified {
+                    next_cluster,
+                    bytes,
+                    damaged,
+                },
+            ) => {
+                current.positions.extend(at.map(|(_, id)| (id, next_cluster)));
+                (current.failures, current.has_progress) = (0, next_cluster.is_some());
+                state.found.checked_bytes += bytes;
+                // Checkpoints and merges get their turn.
+                pause_ms = next_cluster.filter(|_| damaged.is_empty()).map(|_| 0);
+                state.add_damage(layer, damaged);
+            }
+            (Action::Repair(..), outcome) => state.record_repair(&outcome, is_running),
+            (Action::Compare(layer, ..), outcome @ (Outcome::Compared(_) | Outcome::Failed(_))) => {
+                current.compared.extend(at.map(|(_, id)| id));
+                if let Outcome::Compared(Comparison::Done { damaged, undecided }) = outcome {
+                    state.found.differing_bytes += undecided * CLUSTER_BYTES;
+                    state.add_damage(layer, damaged);
+                }
+            }
+            (Action::CheckFiles, Outcome::Done) => current.end = Some(None),
+            (_, Outcome::Failed(failure)) => {
+                current.fail(failure);
+                pause_ms = Some(RETRY_PAUSE_MS);
+            }
+            _ => {}
+        }
+        state.current = scrub;
+        if self.round.is_over && self.round.pause_ms.is_none() {
+            pause_ms = Some(RETRY_PAUSE_MS);
+        }
+        if let Some(pause_ms) = pause_ms {
+            self.round.is_scrub_over = true;
+            self.continue_after(pause_ms);
+        }
+    }
+}

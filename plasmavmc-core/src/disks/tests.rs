@@ -1,0 +1,225 @@
+//! What the simulator does not reach: operations that read, long work, and schedules.
+
+use plasmavmc_types::{OperationState, RestorePoints};
+
+use super::compare::{LOST, Verdict, Version, judge};
+use super::*;
+use crate::samples::{Cluster, host_id, vm_id};
+use crate::snapshots::tests::{change, name, with_disk, with_work};
+use crate::snapshots::tree::ACTIVE;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// Two sealed layers that nobody keeps.
+fn files(upper_mb: u64, has_tables: bool) -> Vec<DiskFiles> {
+    let chain = [
+        (ACTIVE, Some("upper"), 0),
+        ("upper", Some("lower"), upper_mb),
+        ("lower", None, 900),
+    ];
+    let layer = |id, used_mb: u64| LayerFile {
+        used_bytes: used_mb << 20,
+        has_other_link: false,
+        table: has_tables.then_some(Table { id, is_compared: false }),
+    };
+    vec![DiskFiles {
+        name: name("root"),
+        tree: LayerTree(
+            chain
+                .map(|(tag, below, _)| (tag.to_owned(), below.map(str::to_owned)))
+                .into(),
+        ),
+        layers: (1..)
+            .zip(chain)
+            .map(|(id, (tag, _, mb))| (tag.to_owned(), layer(id, mb)))
+            .collect(),
+        headroom_bytes: u64::MAX,
+    }]
+}
+
+/// Runs a round of a VM without a replica, and returns its actions apart from the preparations.
+fn round(owner: &mut Owner, cluster: &Cluster, day: u64, mut execute: impl FnMut(&Action) -> Outcome) -> Vec<Action> {
+    let input = OwnerInput {
+        view: &cluster.view,
+        vm: vm_id(1),
+        host: host_id(1),
+        role: role(&cluster.view, vm_id(1), host_id(1)).unwrap(),
+        now_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + day * DAY_MS,
+        load: None,
+        pool: None,
+        is_sending: false,
+        scrub_days: 30,
+    };
+    let mut actions = Vec::new();
+    owner.begin_round(&input);
+    while let Some(action) = owner.next_action(&input) {
+        owner.record(&input, &action, execute(&action));
+        actions.push(action);
+        assert!(actions.len() < 50, "{actions:?}");
+    }
+    actions.retain(|it| !matches!(it, Action::Settle | Action::Inspect | Action::ReleasePins));
+    actions
+}
+
+fn failure(is_in_files: bool) -> Outcome {
+    let text = "it failed".to_owned();
+    Outcome::Failed(Failure { text, is_in_files })
+}
+
+fn running() -> Cluster {
+    with_disk(Cluster::with_hosts(1), 1, 1)
+}
+
+#[test]
+fn a_merge_is_closed_without_its_later_steps_after_any_failure_and_that_is_reported() {
+    use MergeStep::{Close, Copy, Finalize, Flush, MoveChecksums};
+    let steps = [MoveChecksums, Copy, Flush, Finalize];
+    for (index, failing) in steps.into_iter().enumerate() {
+        let actions = round(&mut Owner::default(), &running(), 0, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(1, true)),
+            Action::Merge(merge) if merge.step == failing => failure(false),
+            _ => Outcome::Done,
+        });
+        let done = actions.iter().filter_map(|it| match it {
+            Action::Merge(merge) => Some(merge.step),
+            _ => None,
+        });
+        let close = (index > 0).then_some(Close { has_failed: true });
+        assert!(done.eq(steps[..=index].iter().copied().chain(close)), "{actions:?}");
+        assert_eq!(actions.last(), Some(&Action::Report(Some("it failed".to_owned()))));
+    }
+}
+
+#[test]
+fn only_a_long_merge_waits_for_those_of_other_vms() {
+    for (upper_mb, urgency) in [(10, Urgency::Normal), (5000, Urgency::Background)] {
+        let mut owner = Owner::default();
+        let actions = round(&mut owner, &running(), 0, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(upper_mb, true)),
+            Action::Merge(_) => Outcome::Postponed,
+            _ => Outcome::Done,
+        });
+        assert!(matches!(&actions[..], [.., Action::Merge(merge), Action::Report(None)] if merge.urgency == urgency));
+        assert_eq!(owner.pause_ms(), RETRY_PAUSE_MS);
+    }
+}
+
+#[test]
+fn layers_that_an_export_reads_get_their_checksums_and_nothing_else() {
+    let (cluster, mut owner) = (
+        with_work(running(), OperationState::Running, DiskTask::Export),
+        Owner::default(),
+    );
+    for (recorded, is_checked) in [(Outcome::Interrupted, false), (Outcome::Done, true)] {
+        let mut has_tables = false;
+        let actions = round(&mut owner, &cluster, 99, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(5000, has_tables)),
+            Action::Record(..) => {
+                has_tables = true;
+                recorded.clone()
+            }
+            _ => Outcome::Done,
+        });
+        assert!(
+            matches!(actions[..], [Action::Record(_, Urgency::Normal)]),
+            "{actions:?}"
+        );
+        assert_eq!(owner.has_checked_layers(), is_checked);
+    }
+}
+
+#[test]
+fn a_vm_without_a_replica_is_sealed_and_scrubbed_monthly_and_its_damage_is_told() {
+    let mut cluster = running();
+    let mut one_layer = files(1, true);
+    one_layer[0].tree.0.insert(ACTIVE.to_owned(), Some("lower".to_owned()));
+    one_layer[0].tree.0.remove("upper");
+    let execute = |action: &Action| match action {
+        Action::Inspect => Outcome::Inspected(one_layer.clone()),
+        Action::Verify(..) => Outcome::Verified {
+            next_cluster: None,
+            bytes: 1 << 20,
+            damaged: [(3, 7)].into(),
+        },
+        Action::Repair(..) => Outcome::Repaired {
+            clusters: 0,
+            has_asked_all: true,
+        },
+        _ => Outcome::Done,
+    };
+    let mut owner = Owner::default();
+    assert_eq!(
+        round(&mut owner, &cluster, 29, execute),
+        [Action::Prune, Action::Report(None)]
+    );
+    let actions = round(&mut owner, &cluster, 30, execute);
+    assert_eq!(actions[1], Action::Checkpoint(SealPurpose::Scrub));
+    let Action::ReportScrub {
+        report,
+        is_finished: true,
+    } = &actions[actions.len() - 2]
+    else {
+        panic!("{actions:?}");
+    };
+    change(&mut cluster, 1, |points: &mut RestorePoints| {
+        points.scrubs = [(host_id(1), report.clone())].into()
+    });
+    let told = format!("{:?}", snapshots::problems(&cluster.view));
+    for part in [
+        "disk root in pool default",
+        "64 KiB damaged and not repaired",
+        "has no backup",
+    ] {
+        assert!(told.contains(part), "{told}");
+    }
+}
+
+#[test]
+fn a_lost_file_that_other_work_meets_causes_a_scrub_which_gives_up_at_the_third_try() {
+    let mut owner = Owner::default();
+    let reports = [(); 4].map(|()| {
+        let actions = round(&mut owner, &running(), 1, |action| match action {
+            Action::Inspect => Outcome::Inspected(Vec::new()),
+            Action::Prune | Action::CheckFiles => failure(true),
+            _ => Outcome::Done,
+        });
+        actions
+            .iter()
+            .any(|it| matches!(it, Action::ReportScrub { report, .. } if report.is_unreadable))
+    });
+    assert_eq!(reports, [false, false, true, false]);
+}
+
+#[test]
+fn a_vm_that_has_failed_to_start_is_scrubbed_without_a_seal() {
+    let volumes = [crate::snapshots::tests::disk("root").own_volume().unwrap()].into();
+    let reason = "no header".to_owned();
+    let failed = running().with_vm_status(1, |fields| {
+        (fields.state, fields.process, fields.qemu) = (plasmavmc_types::ObservedState::Failed { reason }, None, None);
+        fields.volumes = volumes;
+    });
+    let actions = round(&mut Owner::default(), &failed, 30, |action| match action {
+        Action::Inspect => Outcome::Inspected(files(1, false)),
+        _ => failure(true),
+    });
+    assert!(
+        matches!(actions[..], [Action::Prune, Action::Verify(..), Action::Report(_)]),
+        "{actions:?}"
+    );
+}
+
+#[test]
+fn a_cluster_loses_a_comparison_only_on_evidence() {
+    let version = |checksum, is_suspect| Version { checksum, is_suspect };
+    for (own, other, verdict) in [
+        (version(3, true), version(5, false), Verdict::Replace(5)),
+        (version(LOST, false), version(5, false), Verdict::Replace(5)),
+        (version(3, false), version(5, true), Verdict::Keep),
+        (version(3, false), version(LOST, false), Verdict::Keep),
+        (version(3, true), version(5, true), Verdict::Replace(LOST)),
+        (version(3, true), version(LOST, false), Verdict::Replace(LOST)),
+        (version(3, false), version(5, false), Verdict::Undecided),
+    ] {
+        assert_eq!(judge(own, other), verdict, "{own:?} against {other:?}");
+    }
+}

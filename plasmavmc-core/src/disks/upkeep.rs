@@ -1,0 +1,286 @@
+//! The part of a round that keeps resyncs short, checksums complete and chains of layers short.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::OperationId;
+
+use super::compare::Comparison;
+use super::{
+    Action, DiskFiles, Failure, LayerName, Merge, MergeStep, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS, Role, Urgency,
+    has_reader,
+};
+use crate::replicas::ReplicaSet;
+use crate::snapshots::seals::{self, SealPurpose, TrustedSeals};
+use crate::snapshots::tree::ACTIVE;
+use crate::snapshots::{self, CompactionStep, Layer, space};
+
+/// Less than this is read or merged within seconds.
+const BACKGROUND_BYTES: u64 = 256 << 20;
+/// How long merges and backups wait for a host that is recording its checksums, and for one that does not answer.
+const RECORDING_PATIENCE_MS: u64 = 600_000;
+const SILENCE_PATIENCE_MS: u64 = 5000;
+const MIN_POLL_MS: u64 = 100;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Checkpoints {
+    last_at_ms: Option<u64>,
+    has_failed: bool,
+    /// The time of the last repair that a checkpoint has followed.
+    repaired_at_ms: Option<u64>,
+}
+
+/// The size of the layers above a seal, and the length of the longest chain.
+fn changes_since(files: &[DiskFiles], trusted: &TrustedSeals, base: Option<OperationId>) -> (u64, usize) {
+    let (mut bytes, mut longest) = (0, 0);
+    for disk in files {
+        let chain = disk.tree.chain(ACTIVE);
+        longest = longest.max(chain.len());
+        let is_above = |tag: &&str| base.is_none() || trusted.tags.get(*tag).copied() != base;
+        let above = chain.into_iter().take_while(is_above);
+        bytes += above
+            .filter_map(|tag| Some(disk.layers.get(tag)?.used_bytes))
+            .sum::<u64>();
+    }
+    (bytes, longest)
+}
+
+fn last_repair_ms(input: &OwnerInput<'_>) -> Option<u64> {
+    let reports = snapshots::restore_points(input.view, input.vm).scrubs.into_values();
+    reports
+        .filter(|it| it.repaired_bytes > 0)
+        .map(|it| it.finished_at_ms)
+        .max()
+}
+
+fn urgency(input: &OwnerInput<'_>, bytes: u64) -> Urgency {
+    if space::is_seal_urgent(bytes, input.headroom_bytes()) {
+        Urgency::Urgent
+    } else if bytes < BACKGROUND_BYTES || has_reader(input.view, input.vm) {
+        Urgency::Normal
+    } else {
+        Urgency::Background
+    }
+}
+
+impl Owner {
+    pub(super) fn next_upkeep(&mut self, input: &OwnerInput<'_>) -> Option<Action> {
+        let may_change = input.may_change_layers();
+        if !may_change && !has_reader(input.view, input.vm) {
+            self.continue_after(RETRY_PAUSE_MS);
+            return None;
+        }
+        let round = &self.round;
+        if may_change && !round.is_pruned && !round.is_upkeep_over {
+            return Some(Action::Prune);
+        }
+        if !round.is_settled && !round.is_upkeep_over {
+            return Some(Action::Settle);
+        }
+        let Some(files) = round.files.clone() else {
+            return Some(Action::Inspect);
+        };
+        let trusted = TrustedSeals::for_vm(input.view, input.vm);
+        if may_change && let Some(purpose) = self.due_checkpoint(input, &files, &trusted) {
+            return Some(Action::Checkpoint(purpose));
+        }
+        if let Some(repair) = self.scrub.next_repair(&files) {
+            return Some(repair).filter(|_| !self.round.is_scrub_over);
+        }
+        if self.round.is_upkeep_over {
+            return None;
+        }
+        let check = self.next_check(input, &files, &trusted);
+        if check.is_some() || !may_change {
+            return check;
+        }
+        self.next_merge(input, &files, &trusted).or_else(|| {
+            let is_due = input.role == Role::Running && !self.round.has_released_pins;
+            // The merges of a busy guest may never be done, so its pins cannot wait for that.
+            (is_due && (self.round.pause_ms.is_none() || self.round.has_sealed)).then_some(Action::ReleasePins)
+        })
+    }
+
+    fn due_checkpoint(
+        &mut self,
+        input: &OwnerInput<'_>,
+        files: &[DiskFiles],
+        trusted: &TrustedSeals,
+    ) -> Option<SealPurpose> {
+        // A VM that should run and cannot is neither sealed by its QEMU nor kept from starting.
+        let is_idle = input.view.vms.get(&input.vm).is_some_and(crate::vms::visible::is_idle);
+        let can_seal = input.role == Role::Running || input.role == Role::Stopped && is_idle;
+        if self.round.has_sealed || !can_seal || files.is_empty() {
+            return None;
+        }
+        if self.scrub.wants_seal(input) {
+            return Some(SealPurpose::Scrub);
+        }
+        let bases = seals::resync_bases(&ReplicaSet::for_vm(input.view, input.vm)?);
+        let (bytes, layers) = bases
+            .into_iter()
+            .map(|base| changes_since(files, trusted, base))
+            .max()?;
+        // The guest may have copied the damage up before it was repaired. Only a comparison finds that.
+        if last_repair_ms(input) > self.checkpoints.repaired_at_ms {
+            return Some(SealPurpose::Scrub);
+        }
+        if input.role != Role::Running {
+            return None;
+        }
+        let Checkpoints {
+            last_at_ms, has_failed, ..
+        } = self.checkpoints;
+        let age_ms = last_at_ms.map_or(u64::MAX, |at_ms| input.now_ms.abs_diff(at_ms));
+        if input.load.is_none() {
+            self.continue_after(RETRY_PAUSE_MS);
+        }
+        let is_due = seals::is_checkpoint_urgent(bytes, layers, input.headroom_bytes(), has_failed.then_some(age_ms))
+            || input
+                .load
+                .is_some_and(|load| load.is_checkpoint_due(bytes, layers, age_ms));
+        is_due.then_some(SealPurpose::Checkpoint)
+    }
+
+    fn next_check(&mut self, input: &OwnerInput<'_>, files: &[DiskFiles], trusted: &TrustedSeals) -> Option<Action> {
+        let sealed = || files.iter().flat_map(DiskFiles::sealed);
+        if let Some((name, layer)) = sealed().find(|(_, layer)| layer.table.is_none()) {
+            return Some(Action::Record(name, urgency(input, layer.used_bytes)));
+        }
+        let peers = Vec::from_iter(input.peers().into_iter().filter(|_| self.reading.is_empty()));
+        let uncompared = sealed().filter(|(name, layer)| {
+            !peers.is_empty() && layer.table.is_some_and(|it| !it.is_compared) && !self.round.uncompared.contains(name)
+        });
+        let mut comparable = uncompared.filter_map(|(name, _)| Some((*trusted.tags.get(&name.tag)?, name)));
+        let Some((seal, name)) = comparable.next() else {
+            self.waiting_since_ms
+                .retain(|name, _| self.round.uncompared.contains(name));
+            return None;
+        };
+        Some(Action::Compare(name, seal, peers))
+    }
+
+    fn next_merge(&mut self, input: &OwnerInput<'_>, files: &[DiskFiles], trusted: &TrustedSeals) -> Option<Action> {
+        // Replicas are sealed together, by checkpoints. A VM that is off may start on another host at any time.
+        let may_seal = input.role == Role::Running && trusted.checkpoints.is_empty();
+        let kept = snapshots::kept_tags(input.view, input.vm);
+        let action = files.iter().find_map(|disk| {
+            let step = next_compaction(input, disk, &kept);
+            step.filter(|it| may_seal || !matches!(it, Action::Seal(_)))
+        })?;
+        let (held_bytes, layers) = changes_since(files, trusted, None);
+        // A merge frees at most what the layers hold. If that matters, it cannot wait for a quiet guest.
+        let waits_for_guest = input.role == Role::Running
+            && !input.peers().is_empty()
+            && input.load.is_none_or(|load| load.postpones_merges(layers))
+            && input.headroom_bytes() >= held_bytes;
+        if waits_for_guest || self.round.has_sealed && matches!(action, Action::Seal(_)) {
+            self.continue_after(RETRY_PAUSE_MS);
+            return None;
+        }
+        Some(action)
+    }
+
+    pub(super) fn record_upkeep(&mut self, input: &OwnerInput<'_>, action: &Action, outcome: Outcome) {
+        let has_failed = matches!(outcome, Outcome::Failed(_));
+        match action {
+            Action::Prune => self.round.is_pruned = true,
+            Action::Settle => self.round.is_settled = true,
+            Action::ReleasePins => self.round.has_released_pins = true,
+            Action::Compare(layer, ..) => return self.record_comparison(input, layer, outcome),
+            Action::Merge(merge) => self.record_merge(merge, &outcome),
+            Action::Seal(_) => self.round.has_sealed = true,
+            Action::Checkpoint(_) => {
+                self.round.has_sealed = true;
+                self.checkpoints.last_at_ms = Some(input.now_ms);
+                self.checkpoints.has_failed = outcome != Outcome::Done;
+                if outcome != Outcome::Postponed {
+                    self.checkpoints.repaired_at_ms = last_repair_ms(input);
+                    self.scrub.has_sealed |= self.scrub.wants_seal(input);
+                }
+                // Others have had the disks meanwhile.
+                (self.round.is_pruned, self.round.is_settled) = (false, false);
+            }
+            _ => {}
+        }
+        if !matches!(action, Action::ReleasePins | Action::Report(_)) {
+            self.round.files = None;
+        }
+        match outcome {
+            Outcome::Inspected(files) => self.round.files = Some(files),
+            // A merge may free the space that a checkpoint needs.
+            Outcome::Failed(failure) if matches!(action, Action::Checkpoint(_)) => {
+                self.round.problem = Some(failure.text)
+            }
+            Outcome::Failed(failure) => self.fail_upkeep(action, failure),
+            _ => {}
+        }
+        self.round.is_upkeep_over |= has_failed && !matches!(action, Action::Checkpoint(_));
+    }
+
+    fn fail_upkeep(&mut self, action: &Action, failure: Failure) {
+        self.scrub.has_reason |= failure.is_in_files;
+        self.round.problem.get_or_insert_with(|| failure.text.clone());
+        if *action == Action::Inspect {
+            self.round.files = Some(Vec::new());
+            self.scrub.cannot_inspect = Some(failure);
+        }
+    }
+
+    fn record_merge(&mut self, merge: &Merge, outcome: &Outcome) {
+        let step = match (merge.step, outcome) {
+            (MergeStep::MoveChecksums, Outcome::Done) => Some(MergeStep::Copy),
+            (MergeStep::MoveChecksums | MergeStep::Close { .. }, _) => None,
+            (MergeStep::Copy, Outcome::Done) => Some(MergeStep::Flush),
+            (MergeStep::Flush, Outcome::Done) => Some(MergeStep::Finalize),
+            _ => Some(MergeStep::Close {
+                has_failed: matches!(outcome, Outcome::Failed(_)),
+            }),
+        };
+        self.round.merge = step.map(|step| Merge { step, ..merge.clone() });
+        self.round.is_pruned = false;
+    }
+
+    fn record_comparison(&mut self, input: &OwnerInput<'_>, layer: &LayerName, outcome: Outcome) {
+        let patience_ms = match outcome {
+            Outcome::Compared(Comparison::Done { damaged, .. }) => {
+                self.scrub.add_damage(layer, damaged);
+                self.round.files = None;
+                return;
+            }
+            Outcome::Compared(Comparison::NotYet) => RECORDING_PATIENCE_MS,
+            Outcome::Failed(_) => SILENCE_PATIENCE_MS,
+            Outcome::Compared(Comparison::Impossible) => 0,
+            _ => return,
+        };
+        let since_ms = *self.waiting_since_ms.entry(layer.clone()).or_insert(input.now_ms);
+        let waited_ms = input.now_ms.abs_diff(since_ms);
+        let files = self.round.files.iter().flatten();
+        let used_bytes = files.flat_map(DiskFiles::sealed).find(|(name, _)| name == layer);
+        let is_urgent = used_bytes.is_some_and(|(_, it)| urgency(input, it.used_bytes) == Urgency::Urgent);
+        if waited_ms >= patience_ms || is_urgent {
+            self.round.uncompared.insert(layer.clone());
+        } else {
+            self.end_round((waited_ms / 4).clamp(MIN_POLL_MS, RETRY_PAUSE_MS));
+        }
+    }
+}
+
+fn next_compaction(input: &OwnerInput<'_>, disk: &DiskFiles, kept: &BTreeSet<String>) -> Option<Action> {
+    let mut kept = kept | &disk.tree.branch_points();
+    let mut chain = Vec::new();
+    for tag in disk.tree.chain(ACTIVE) {
+        let (file, tag) = (disk.layers.get(tag)?, tag.to_owned());
+        kept.extend(file.has_other_link.then(|| tag.clone()));
+        let used_bytes = file.used_bytes;
+        chain.push(Layer { tag, used_bytes });
+    }
+    Some(match snapshots::next_compaction(&chain, &kept, disk.headroom_bytes)? {
+        CompactionStep::Seal => Action::Seal(disk.name_of(&chain[1].tag)),
+        CompactionStep::Merge(index) => Action::Merge(Merge {
+            upper: disk.name_of(&chain[index - 1].tag),
+            lower: chain[index].tag.clone(),
+            step: MergeStep::MoveChecksums,
+            urgency: urgency(input, chain[index - 1].used_bytes),
+        }),
+    })
+}

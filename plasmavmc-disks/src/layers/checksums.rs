@@ -1,0 +1,545 @@
+//! The checksums of the sealed layers of one disk: records, compares and verifies them, and plans repairs.
+//!
+//! ```text
+//!   .copy.<vm>/POOL.VOLUME.checksums-TAG    the table of a layer
+//!   .copy.<vm>/POOL.VOLUME.suspects-INODE   the clusters that were damaged below that file, until they were repaired
+//! ```
+//! Must never: change an entry before the store says so; take the VM's lock to answer a comparison.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_core::disks::compare::{self, Comparison, DISCARDED, Verdict, Version};
+use plasmavmc_core::disks::{Checksums, Outcome, Urgency};
+use plasmavmc_core::snapshots::seals::TrustedSeals;
+use plasmavmc_core::snapshots::tree::ACTIVE;
+use plasmavmc_core::snapshots::{self, scrub};
+use plasmavmc_kvm::argv::VolumeLayer;
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
+use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::storage_daemon::ReplicaError;
+use plasmavmc_proto::node::{CompareChecksumsRequest, CompareChecksumsResponse};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_types::{Disk, HostId, OperationId, VmId, VmSpec};
+use tokio::time::{Instant, sleep};
+
+use super::pacer::Pacer;
+use super::peer::{invalid_message, parse_id};
+use super::{DiskManager, DisksError, VmPaths, is_in_snapshot, layer_tag, layered_disks};
+use crate::content::checksums::{ChecksumTable, Expected, RepairPlan, SealedLayer, Source};
+
+const TABLE_INFIX: &str = ".checksums-";
+const SUSPECTS_INFIX: &str = ".suspects-";
+/// After this time, checkpoints and merges get their turn.
+const SLICE: Duration = Duration::from_secs(20);
+/// For scrubs that nobody waits for.
+const SCHEDULED_BYTES_PER_S: f64 = (50 << 20) as f64;
+const CLUSTERS_PER_REPAIR: usize = 1024;
+const CLUSTERS_PER_COMPARISON: usize = 16 << 10;
+
+/// The sealed layers of one disk. Whoever changes something holds the VM's lock.
+pub(crate) struct SealedLayers<'a> {
+    disks: &'a DiskManager,
+    vm: VmId,
+    paths: &'a VmPaths,
+    disk: &'a Disk,
+    /// What the paths of the tables begin with.
+    tables: PathBuf,
+}
+
+/// How far the verification of a layer has come. It stays valid if that is interrupted.
+#[derive(Debug)]
+pub(super) struct Verification {
+    next_cluster: Option<u64>,
+    bytes: u64,
+    damaged: Checksums,
+}
+
+impl From<u64> for Verification {
+    fn from(cluster: u64) -> Self {
+        Self {
+            next_cluster: Some(cluster),
+            bytes: 0,
+            damaged: Checksums::new(),
+        }
+    }
+}
+
+impl From<Verification> for Outcome {
+    fn from(
+        Verification {
+            next_cluster,
+            bytes,
+            damaged,
+        }: Verification,
+    ) -> Self {
+        Self::Verified {
+            next_cluster,
+            bytes,
+            damaged,
+        }
+    }
+}
+
+/// Removes all other tables from the directories of these.
+pub(super) async fn remove_unused_tables(used: Vec<PathBuf>) -> std::io::Result<()> {
+    blocking_io(move || {
+        let directories = BTreeSet::from_iter(used.iter().filter_map(|table| table.parent()));
+        let listed = directories.into_iter().filter(|it| it.exists()).map(pool_fs::read_dir);
+        for entry in listed.collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
+            let path = entry?.path();
+            let is_table = [TABLE_INFIX, SUSPECTS_INFIX]
+                .iter()
+                .any(|kind| layers::parse_tag(&path, kind).is_some());
+            if is_table && !used.contains(&path) {
+                ChecksumTable(path).remove()?;
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+impl<'a> SealedLayers<'a> {
+    pub async fn new(disks: &'a DiskManager, vm: VmId, paths: &'a VmPaths, disk: &'a Disk) -> Result<Self, DisksError> {
+        // The name of the disk may be given to another volume, which has layers with the same tags.
+        let own = disk
+            .own_volume()
+            .ok_or_else(|| DisksError::NoDisk(disk.name.to_string()))?;
+        // Whoever can merge the layers has to find their tables.
+        let directory = match disks.context.pools().is_shared(&own.pool) {
+            true => paths.volume(disk)?.with_file_name(crate::pools::replica_meta_name(vm)),
+            false => disks.replica_meta_dir(vm, &disks.created_spec(vm)?).await?,
+        };
+        Ok(Self {
+            disks,
+            vm,
+            paths,
+            disk,
+            tables: directory.join(format!("{}.{}", own.pool, own.volume)),
+        })
+    }
+
+    pub fn table(&self, tag: &str) -> ChecksumTable {
+        ChecksumTable(layers::sibling_path(&self.tables, TABLE_INFIX, tag))
+    }
+
+    /// An inode stays the same when its file is sealed.
+    fn suspects_of(&self, layer: &VolumeLayer) -> ChecksumTable {
+        let tag = format!("{:032x}", layer.inode);
+        ChecksumTable(layers::sibling_path(&self.tables, SUSPECTS_INFIX, &tag))
+    }
+
+    /// Each one comes after its backing layers.
+    pub async fn tags(&self) -> Result<Vec<String>, DisksError> {
+        let tree = self.paths.tree(self.disk).await?;
+        Ok(tree.sealed_tags().into_iter().map(str::to_owned).collect())
+    }
+
+    async fn chain(&self, tag: &str) -> Result<Vec<VolumeLayer>, DisksError> {
+        let tag = tag.to_owned();
+        let read = move |volume: &std::path::Path| match tag.as_str() {
+            ACTIVE => layers::read_chain(volume),
+            tag => layers::read_chain_from(volume, &layers::sibling_path(volume, LAYER_INFIX, tag)),
+        };
+        self.paths.run_io(self.disk, read).await
+    }
+
+    pub async fn open(&self, tag: &str) -> Result<SealedLayer, DisksError> {
+        let chain = self.chain(tag).await?;
+        Ok(SealedLayer::open(self.disks.disk_tools(), self.disk, &self.paths.0, &chain).await?)
+    }
+
+    /// Whether QEMU can open a layer and those below it.
+    pub async fn can_open(&self, tag: &str) -> Result<bool, DisksError> {
+        match self.open(tag).await {
+            Ok(layer) => layer.close().await,
+            Err(DisksError::Content(ReplicaError::NotStarted { .. })) => return Ok(false),
+            Err(error) if error.is_caused_by_files() => return Ok(false),
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    /// The snapshots that cannot be read here, with the tables that show that this host has had them.
+    async fn lost_snapshots(&self) -> Result<Vec<(String, ChecksumTable)>, DisksError> {
+        let (all, trusted) = self.disks.with_view(|view| {
+            let all = snapshots::restore_points(view, self.vm).snapshots;
+            (all, TrustedSeals::for_vm(view, self.vm))
+        });
+        let tree = self.paths.tree(self.disk).await?;
+        let mut lost = Vec::new();
+        for snapshot in all {
+            if !is_in_snapshot(self.disk, &snapshot) || tree.find(&trusted, snapshot.job).is_some() {
+                continue;
+            }
+            for (tag, _) in Vec::from_iter(trusted.tags.iter().filter(|(_, seal)| **seal == snapshot.job)) {
+                if self.table(tag).run_io(ChecksumTable::state).await?.is_some() {
+                    lost.push((snapshot.name.to_string(), self.table(tag)));
+                }
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Fails if a header is damaged, or a layer is missing.
+    pub(super) async fn check_files(&self) -> Result<(), DisksError> {
+        self.paths.layers(self.disk).await?;
+        let (disk, lost) = (self.disk.name.to_string(), self.lost_snapshots().await?.pop());
+        lost.map_or(Ok(()), |(snapshot, _)| Err(DisksError::LostSnapshot { snapshot, disk }))
+    }
+
+    /// Fails if the active chain is damaged: all tables above the damage would seem to be unused.
+    pub(super) async fn used_tables(&self) -> Result<Vec<PathBuf>, DisksError> {
+        let mut used = Vec::from_iter(
+            self.paths
+                .layers(self.disk)
+                .await?
+                .iter()
+                .map(|it| self.suspects_of(it).0),
+        );
+        used.extend(self.paths.tree(self.disk).await?.0.keys().map(|tag| self.table(tag).0));
+        used.extend(self.lost_snapshots().await?.into_iter().map(|(_, table)| table.0));
+        Ok(used)
+    }
+
+    /// Records checksums for one slice, and returns whether the layer has all. No seal may be under way.
+    pub(super) async fn record(&self, tag: &str, urgency: Urgency) -> Result<bool, DisksError> {
+        self.paths.flush_layers(self.disk, vec![tag.to_owned()]).await?;
+        let mut layer = self.open(tag).await?;
+        let mut recording = layer.begin_recording(self.table(tag)).await?;
+        let (began, mut pacer) = (Instant::now(), Pacer::new(self.disks));
+        while layer.record(&mut recording).await? {
+            if began.elapsed() > SLICE && recording.is_saved() {
+                layer.close().await;
+                return Ok(false);
+            }
+            if urgency != Urgency::Urgent {
+                pacer.pace().await;
+            }
+        }
+        layer.close().await;
+        Ok(true)
+    }
+
+    /// Verifies a layer for one slice. The caller may cancel this at any time.
+    pub(super) async fn verify(
+        &self,
+        tag: &str,
+        progress: &mut Verification,
+        urgency: Urgency,
+    ) -> Result<(), DisksError> {
+        let table = self.table(tag);
+        if progress.next_cluster == Some(0) {
+            let layer = self.chain(tag).await?.swap_remove(0);
+            let (tools, path) = (self.disks.disk_tools(), layer.path.clone());
+            if !tools.check_layer(self.disk, &self.paths.0, layer).await? {
+                return Err(DisksError::DamagedLayer(path));
+            }
+            table
+                .run_io(ChecksumTable::state)
+                .await?
+                .ok_or(DisksError::NoChecksums)?;
+        }
+        let mut layer = self.open(tag).await?;
+        let (began, mut pacer) = (Instant::now(), Pacer::new(self.disks));
+        while let Some(from) = progress.next_cluster
+            && began.elapsed() < SLICE
+            && progress.damaged.len() < CLUSTERS_PER_REPAIR
+        {
+            let verified = layer.verify(&table, from).await?;
+            progress.next_cluster = verified.as_ref().map(|verified| verified.next_cluster);
+            let Some(verified) = verified else { break };
+            progress.bytes += verified.bytes;
+            progress.damaged.extend(verified.damaged);
+            if urgency == Urgency::Background {
+                sleep(Duration::from_secs_f64(verified.bytes as f64 / SCHEDULED_BYTES_PER_S)).await;
+            }
+            pacer.pace().await;
+        }
+        layer.close().await;
+        Ok(())
+    }
+
+    /// Whether all layers that have checksums match them. No merge may run meanwhile.
+    pub async fn are_intact(&self, on_progress: &(dyn Fn(usize) + Sync)) -> Result<bool, DisksError> {
+        for tag in self.tags().await? {
+            let has_table = self.table(&tag).run_io(ChecksumTable::state).await?.is_some();
+            let mut from = has_table.then_some(0);
+            while let Some(mut progress) = from.map(Verification::from) {
+                self.verify(&tag, &mut progress, Urgency::Normal).await?;
+                if !progress.damaged.is_empty() {
+                    return Ok(false);
+                }
+                on_progress(progress.bytes as usize);
+                from = progress.next_cluster;
+            }
+        }
+        Ok(true)
+    }
+
+    /// A repair removes the evidence that a comparison needs, so this first notes it for the layers above.
+    pub(super) async fn plan_repair(
+        &self,
+        tag: &str,
+        damaged: &Checksums,
+        data: BTreeMap<u64, Vec<u8>>,
+    ) -> Result<(SealedLayer, RepairPlan), DisksError> {
+        let active = self.chain(ACTIVE).await?;
+        let index = active.iter().position(|layer| layer_tag(layer) == tag).unwrap_or(0);
+        for above in &active[..index] {
+            let entries = Vec::from_iter(damaged.clone());
+            self.suspects_of(above)
+                .run_io(move |table| table.write_durably(&entries))
+                .await?;
+        }
+        let layer = self.open(tag).await?;
+        let plan = layer.plan_repair(damaged, data).await?;
+        Ok((layer, plan))
+    }
+
+    /// The tables of these adjacent layers, newest first. A merge may be moving them meanwhile.
+    async fn open_tables(&self, chain: &[VolumeLayer]) -> Result<Vec<Option<File>>, DisksError> {
+        let tables = Vec::from_iter(chain.iter().map(|layer| self.table(layer_tag(layer))));
+        Ok(blocking_io(move || ChecksumTable::open_chain(&tables)).await?)
+    }
+
+    /// What is known about the content of these adjacent layers, newest first. No merge may run meanwhile.
+    pub async fn expected(&self, chain: &[VolumeLayer]) -> Result<Expected, DisksError> {
+        let mut sources = Vec::new();
+        for (table, layer) in self.open_tables(chain).await?.into_iter().zip(chain).rev() {
+            if table.is_none() && !sources.is_empty() {
+                sources.push(
+                    self.disks
+                        .disk_tools()
+                        .clusters_of(self.disk, &self.paths.0, layer)
+                        .await?,
+                );
+            }
+            let incomplete = self
+                .table(layer_tag(layer))
+                .run_io(ChecksumTable::open_incomplete)
+                .await?;
+            sources.extend(table.or(incomplete).map(Source::Table));
+        }
+        sources.reverse();
+        Ok(Expected(sources))
+    }
+
+    /// Those of these clusters that do not match in the layer whose table has them, either. Otherwise a table above it
+    /// lacks an entry, and the data that matches is an older version.
+    pub async fn confirm_damage(&self, chain: &[VolumeLayer], mut damaged: Checksums) -> Result<Checksums, DisksError> {
+        let mut unconfirmed = Vec::from_iter(damaged.keys().copied());
+        for tag in chain.iter().map(layer_tag) {
+            let own = self.table(tag).entries(unconfirmed.clone()).await?;
+            if !own.is_empty() {
+                let mut layer = self.open(tag).await?;
+                for (cluster, entry) in &own {
+                    if layer.read_intact(*cluster, *entry).await?.is_some() {
+                        damaged.remove(cluster);
+                    }
+                }
+                layer.close().await;
+                unconfirmed.retain(|cluster| !own.contains_key(cluster));
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// How many bytes a resync has brought that its sender has called damaged.
+    pub async fn received_damage_bytes(&self) -> Result<u64, DisksError> {
+        let mut clusters = 0;
+        for tag in self.tags().await? {
+            clusters += self.table(&tag).run_io(ChecksumTable::count_lost).await?;
+        }
+        Ok(clusters * plasmavmc_core::disks::CLUSTER_BYTES)
+    }
+
+    /// Gives the layers of a moved disk the tables that they had before.
+    pub async fn take_tables(&self, old: &Self) -> Result<(), DisksError> {
+        for tag in self.tags().await?.into_iter().filter(|_| self.tables != old.tables) {
+            let new = self.table(&tag);
+            let copy = move |old: &ChecksumTable| match old.state()? {
+                Some(_) => new.remove().and_then(|()| old.copy_to(&new)),
+                None => Ok(()),
+            };
+            old.table(&tag).run_io(copy).await?;
+        }
+        Ok(())
+    }
+
+    /// Those of these clusters that may have been copied up from damaged data into the first layer of the chain.
+    async fn suspects(&self, chain: &[VolumeLayer], clusters: &[u64]) -> Result<BTreeSet<u64>, DisksError> {
+        let mut suspects = BTreeSet::new();
+        for (depth, layer) in chain.iter().enumerate() {
+            suspects.extend(self.suspects_of(layer).entries(clusters.to_vec()).await?.into_keys());
+            let mut recorded = self.table(layer_tag(layer)).entries(clusters.to_vec()).await?;
+            recorded.retain(|_, entry| depth > 0 && *entry != DISCARDED);
+            if !recorded.is_empty() {
+                let mut below = self.open(layer_tag(layer)).await?;
+                for (cluster, entry) in recorded {
+                    suspects.extend(below.read_intact(cluster, entry).await?.is_none().then_some(cluster));
+                }
+                below.close().await;
+            }
+        }
+        Ok(suspects)
+    }
+
+    /// Gives the clusters that lose against another host their new entries.
+    pub(super) async fn compare(
+        &self,
+        tag: &str,
+        seal: OperationId,
+        peers: &[HostId],
+    ) -> Result<Comparison, DisksError> {
+        let (table, chain) = (self.table(tag), self.chain(tag).await?);
+        // Only a scrub compares a second time, and only it tells of undecided clusters.
+        let is_scrub = table
+            .run_io(ChecksumTable::state)
+            .await?
+            .is_some_and(|it| it.is_compared);
+        let (mut damaged, mut undecided, mut from) = (Checksums::new(), BTreeSet::new(), 0);
+        loop {
+            let own = table
+                .run_io(move |table| table.read_many(from, CLUSTERS_PER_COMPARISON))
+                .await?;
+            let Some((last, _)) = own.last_key_value() else { break };
+            from = last + 1;
+            for peer in peers {
+                let mut other = self.ask(*peer, seal, own.clone(), false).await?;
+                let different = Vec::from_iter(other.different.keys().copied().filter(|it| own.contains_key(it)));
+                let suspects = match different.is_empty() {
+                    true => BTreeSet::new(),
+                    false => self.suspects(&chain, &different).await?,
+                };
+                if !suspects.is_empty() || is_scrub && !different.is_empty() {
+                    other = self
+                        .ask(*peer, seal, different.iter().map(|it| (*it, own[it])).collect(), true)
+                        .await?;
+                }
+                if !other.has_seal || !other.has_checksums {
+                    return Ok(if other.has_seal {
+                        Comparison::NotYet
+                    } else {
+                        Comparison::Impossible
+                    });
+                }
+                let version = |checksum: &u64, is_suspect| Version {
+                    checksum: *checksum,
+                    is_suspect,
+                };
+                for (cluster, entry) in other.different.iter().filter(|(it, _)| own.contains_key(it)) {
+                    let theirs = version(entry, other.suspects.contains(cluster));
+                    match compare::judge(version(&own[cluster], suspects.contains(cluster)), theirs) {
+                        Verdict::Replace(entry) => compare::note_replacement(&mut damaged, *cluster, entry),
+                        Verdict::Undecided => drop(undecided.insert(*cluster)),
+                        Verdict::Keep => {}
+                    }
+                }
+            }
+        }
+        if !damaged.is_empty() {
+            let (disks, vm) = (self.disks, self.vm);
+            disks
+                .commit_change(|view| Ok(scrub::note_wrong_checksums(view, vm, disks.host)))
+                .await?;
+        }
+        let entries = Vec::from_iter(damaged.clone());
+        table.run_io(move |table| table.mark_compared(&entries)).await?;
+        let undecided = undecided.len() as u64;
+        Ok(Comparison::Done { damaged, undecided })
+    }
+
+    async fn ask(
+        &self,
+        peer: HostId,
+        seal: OperationId,
+        checksums: Checksums,
+        with_suspects: bool,
+    ) -> Result<CompareChecksumsResponse, DisksError> {
+        let request = CompareChecksumsRequest {
+            vm: self.vm.to_string(),
+            disk: self.disk.name.to_string(),
+            seal: seal.to_string(),
+            checksums,
+            with_suspects,
+        };
+        let call =
+            |mut client: plasmavmc_store::peers::NodeRpcClient| async move { client.compare_checksums(request).await };
+        self.disks.call_host(peer, call).await
+    }
+}
+
+impl DiskManager {
+    /// Says why, if a disk cannot be opened because one of its layers is missing or has a damaged header.
+    pub(crate) async fn find_broken_chain(&self, vm: VmId, spec: &VmSpec) -> Result<Option<String>, DisksError> {
+        // A merge renames layers.
+        let _lock = self.context.vm_locks.lock(vm).await;
+        let paths = self.vm_paths(vm, spec).await?;
+        for disk in layered_disks(spec) {
+            match paths.layers(disk).await {
+                Err(error) if error.is_caused_by_files() => return Ok(Some(error_chain(&error))),
+                read => drop(read?),
+            }
+        }
+        Ok(None)
+    }
+
+    /// The files of a VM, and the disk that another host has named.
+    pub(super) async fn find_disk(&self, vm: VmId, name: &str) -> Result<(VmPaths, Disk), DisksError> {
+        let spec = self.created_spec(vm)?;
+        let disk = layered_disks(&spec).into_iter().find(|disk| disk.name.as_str() == name);
+        Ok((
+            self.vm_paths(vm, &spec).await?,
+            disk.ok_or_else(invalid_message)?.clone(),
+        ))
+    }
+
+    /// Tells another host where this one has other checksums for a seal. Hosts may have merged their layers differently.
+    pub async fn compare_checksums(
+        &self,
+        request: CompareChecksumsRequest,
+    ) -> Result<CompareChecksumsResponse, DisksError> {
+        let (vm, seal) = (parse_id(&request.vm)?, parse_id(&request.seal)?);
+        let mut response = CompareChecksumsResponse::default();
+        self.sync_cache().await?;
+        let (paths, disk) = self.find_disk(vm, &request.disk).await?;
+        let trusted = self.trusted_seals(vm);
+        let Some(tag) = paths.tree(&disk).await?.find(&trusted, seal) else {
+            return Ok(response);
+        };
+        let sealed = SealedLayers::new(self, vm, &paths, &disk).await?;
+        let chain = sealed.chain(tag).await?;
+        let Some(tables) = Option::<Vec<File>>::from_iter(sealed.open_tables(&chain).await?) else {
+            self.wake_owner(vm);
+            // Nobody should wait for checksums that this host is not going to record.
+            let is_stuck = |view: &_| {
+                plasmavmc_core::disks::role(view, vm, self.host).is_none()
+                    || snapshots::restore_points(view, vm)
+                        .merge_problems
+                        .contains_key(&self.host)
+            };
+            response.has_seal = !self.with_view(is_stuck);
+            return Ok(response);
+        };
+        let expected = Arc::new(Expected(tables.into_iter().map(Source::Table).collect()));
+        let clusters = Vec::from_iter(request.checksums.keys().copied().take(CLUSTERS_PER_COMPARISON));
+        response.different = blocking_io(move || expected.entries(&clusters)).await?;
+        response
+            .different
+            .retain(|cluster, own| compare::differ(*own, request.checksums[cluster]));
+        if request.with_suspects {
+            let different = Vec::from_iter(response.different.keys().copied());
+            response.suspects = sealed.suspects(&chain, &different).await?.into_iter().collect();
+        }
+        // If the seal is still trusted, no merge has changed its table meanwhile.
+        self.sync_cache().await?;
+        (response.has_seal, response.has_checksums) = (self.trusted_seals(vm).tags.contains_key(tag), true);
+        Ok(response)
+    }
+}

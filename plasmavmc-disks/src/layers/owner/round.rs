@@ -1,0 +1,488 @@
+//! Executes the actions of one round of an owner. It holds the VM's lock from the first action that needs it, and
+//! interrupts whatever it does as soon as somebody else waits for that.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_core::disk_space::FilesystemSpace;
+use plasmavmc_core::disks::{
+    self, Action, Checksums, DiskFiles, Failure, LayerFile, LayerName, Merge, MergeStep, Outcome, Role, Urgency,
+};
+use plasmavmc_core::snapshots::tree::ACTIVE;
+use plasmavmc_core::snapshots::{self, scrub};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::argv::VolumeLayer;
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, PART_INFIX};
+use plasmavmc_kvm::layers::{LayerChain, LayerError, OpenMerge};
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_kvm::storage_daemon::{LocalExport, export_locally};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_types::{Disk, OperationId, ShortName, Snapshot, VmId, VmSpec};
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
+
+use crate::content::checksums::ChecksumTable;
+use crate::layers::checksums::{SealedLayers, Verification, remove_unused_tables};
+use crate::layers::seal::seal_chain;
+use crate::layers::stage::needed_tags;
+use crate::layers::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id, open_chains};
+use crate::locks::VmDiskLock;
+
+const YIELD_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) struct Round<'a> {
+    disks: &'a DiskManager,
+    vm: VmId,
+    role: Role,
+    /// The round is interrupted when these change.
+    conditions: Conditions,
+    files: Option<LockedFiles>,
+    merge: Option<Merging>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Conditions {
+    has_reader: bool,
+    is_sending: bool,
+}
+
+struct LockedFiles {
+    lock: VmDiskLock,
+    spec: VmSpec,
+    paths: VmPaths,
+    /// The disks that can be sealed, as the program that has them open knows them.
+    sealable: Vec<Disk>,
+    machine: Option<Machine>,
+}
+
+/// A disk that a program has open.
+struct OpenDisk {
+    chain: LayerChain,
+    _devices: Option<OwnedMutexGuard<()>>,
+    /// A storage daemon that was started for this.
+    daemon: Option<LocalExport>,
+}
+
+struct Merging {
+    disk: OpenDisk,
+    layers: Vec<VolumeLayer>,
+    /// Of the lower layer.
+    index: usize,
+    job: Option<OpenMerge>,
+    _slot: Option<OwnedSemaphorePermit>,
+}
+
+/// Fails if the host has too much background work.
+fn take_slot(slots: &Arc<Semaphore>, urgency: Urgency) -> Result<Option<OwnedSemaphorePermit>, DisksError> {
+    let slot = (urgency == Urgency::Background).then(|| Arc::clone(slots).try_acquire_owned());
+    slot.transpose().map_err(|_| DisksError::VmInTransition)
+}
+
+fn conditions(disks: &DiskManager, vm: VmId) -> Conditions {
+    Conditions {
+        has_reader: disks.with_view(|view| disks::has_reader(view, vm)),
+        is_sending: disks.context.vm_locks.are_merges_inhibited(vm),
+    }
+}
+
+impl<'a> Round<'a> {
+    pub fn new(disks: &'a DiskManager, vm: VmId, role: Role) -> Self {
+        Self {
+            disks,
+            vm,
+            role,
+            conditions: conditions(disks, vm),
+            files: None,
+            merge: None,
+        }
+    }
+
+    pub fn is_sending(&self) -> bool {
+        self.conditions.is_sending
+    }
+
+    pub async fn execute(&mut self, action: &Action) -> Outcome {
+        match Box::pin(self.try_execute(action)).await {
+            Ok(outcome) => outcome,
+            Err(DisksError::VmInTransition | DisksError::Rejected(_) | DisksError::Store(_)) => Outcome::Postponed,
+            Err(error) => Outcome::Failed(Failure {
+                text: error_chain(&error),
+                is_in_files: error.is_caused_by_files(),
+            }),
+        }
+    }
+
+    async fn try_execute(&mut self, action: &Action) -> Result<Outcome, DisksError> {
+        let (disks, vm) = (self.disks, self.vm);
+        match action {
+            Action::Checkpoint(purpose) => {
+                self.files = None;
+                disks.seal(vm, new_seal_id(), *purpose).await?;
+            }
+            Action::ReportScrub { report, is_finished } => {
+                let record = |view: &ClusterView| Ok(scrub::record(view, vm, disks.host, report, *is_finished));
+                disks.commit_change(record).await?;
+            }
+            Action::Report(problem) => {
+                self.files = None;
+                self.report(problem.as_deref()).await?;
+            }
+            Action::Repair(layer, damaged) => return self.repair(layer, damaged).await,
+            Action::Merge(merge) if merge.step != MergeStep::MoveChecksums => return self.continue_merge(merge).await,
+            _ if !self.lock().await? => return Ok(Outcome::Interrupted),
+            Action::Merge(merge) => self.merge = Some(self.begin_merge(merge).await?),
+            _ => return self.work_on_files(action).await,
+        }
+        Ok(Outcome::Done)
+    }
+
+    async fn work_on_files(&self, action: &Action) -> Result<Outcome, DisksError> {
+        let (files, owners) = (self.files()?, &self.disks.owners);
+        let is_done = match action {
+            Action::Prune => self.prune().await?,
+            Action::Settle => self.settle().await.map(|()| true)?,
+            Action::Inspect => return self.inspect().await.map(Outcome::Inspected),
+            Action::Seal(below) => self.seal(below).await.map(|()| true)?,
+            Action::ReleasePins => self.disks.release_pins_if_due(self.vm).await.map(|()| true)?,
+            Action::Record(layer, urgency) => {
+                let _slot = take_slot(&owners.merge_slots, *urgency)?;
+                let sealed = self.sealed(&layer.disk).await?;
+                self.unless_needed(sealed.record(&layer.tag, *urgency)).await? == Some(true)
+            }
+            Action::Compare(layer, seal, peers) => {
+                let sealed = self.sealed(&layer.disk).await?;
+                let compared = self.unless_needed(sealed.compare(&layer.tag, *seal, peers)).await?;
+                return Ok(compared.map_or(Outcome::Interrupted, Outcome::Compared));
+            }
+            Action::Verify(layer, from, urgency) => {
+                let _slot = take_slot(&owners.scrub_slots, *urgency)?;
+                let (sealed, mut progress) = (self.sealed(&layer.disk).await?, Verification::from(*from));
+                self.unless_needed(sealed.verify(&layer.tag, &mut progress, *urgency))
+                    .await?;
+                return Ok(progress.into());
+            }
+            _ => {
+                for disk in files.sealable.iter().filter(|disk| files.paths.has_layers(disk)) {
+                    self.sealed(&disk.name).await?.check_files().await?;
+                }
+                true
+            }
+        };
+        Ok(if is_done { Outcome::Done } else { Outcome::Interrupted })
+    }
+
+    /// Returns whether the round may go on.
+    async fn lock(&mut self) -> Result<bool, DisksError> {
+        let (disks, vm) = (self.disks, self.vm);
+        if self.files.is_none() {
+            let lock = disks.context.vm_locks.lock(vm).await;
+            disks.sync_cache().await?;
+            let spec = disks.created_spec(vm)?;
+            let paths = disks.vm_paths(vm, &spec).await?;
+            let machine =
+                (self.role == Role::Running).then(|| disks.steady_machine(vm).ok_or(DisksError::VmInTransition));
+            let machine = machine.transpose()?;
+            let open = machine.as_ref().map(|it| Arc::clone(&it.state().borrow().spec));
+            let is_stored = |disk: &&Disk| spec.disks.iter().any(|it| it.location == disk.location);
+            let sealable = layered_disks(open.as_deref().unwrap_or(&spec)).into_iter();
+            self.files = Some(LockedFiles {
+                sealable: sealable.filter(is_stored).cloned().collect(),
+                lock,
+                spec,
+                paths,
+                machine,
+            });
+        }
+        Ok(!self.is_needed())
+    }
+
+    fn files(&self) -> Result<&LockedFiles, DisksError> {
+        self.files.as_ref().ok_or(DisksError::VmInTransition)
+    }
+
+    fn disk(&self, name: &ShortName) -> Result<&Disk, DisksError> {
+        let mut disks = self.files()?.sealable.iter();
+        disks
+            .find(|disk| disk.name == *name)
+            .ok_or_else(|| DisksError::NoDisk(name.to_string()))
+    }
+
+    async fn sealed(&self, disk: &ShortName) -> Result<SealedLayers<'_>, DisksError> {
+        SealedLayers::new(self.disks, self.vm, &self.files()?.paths, self.disk(disk)?).await
+    }
+
+    /// Whether something else needs the disks.
+    fn is_needed(&self) -> bool {
+        let is_busy = |machine: &Machine| {
+            let state = machine.state().borrow().clone();
+            state.action.is_some() || state.frozen
+        };
+        let is_wanted = |files: &LockedFiles| files.lock.has_waiters() || files.machine.as_ref().is_some_and(is_busy);
+        self.files.as_ref().is_none_or(is_wanted)
+            || self.disks.with_view(|view| disks::role(view, self.vm, self.disks.host)) != Some(self.role)
+            || conditions(self.disks, self.vm) != self.conditions
+    }
+
+    /// `None`: it was interrupted.
+    async fn unless_needed<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<Option<T>, E> {
+        let needed = async {
+            while !self.is_needed() {
+                sleep(YIELD_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = needed => Ok(None),
+            done = work => done.map(Some),
+        }
+    }
+
+    async fn prune(&self) -> Result<bool, DisksError> {
+        let (disks, vm) = (self.disks, self.vm);
+        let LockedFiles {
+            spec, paths, sealable, ..
+        } = self.files()?;
+        disks.remove_unused_firmware_snapshots(vm, spec).await?;
+        let (mut tables, mut has_all) = (Vec::new(), true);
+        for disk in sealable {
+            let (volume, driver) = (paths.volume(disk)?, disks.driver(disk)?);
+            let (trusted, jobs) = (disks.trusted_seals(vm), disks.with_view(needed_tags));
+            if !driver.exists(&volume).await? {
+                has_all = false;
+            } else if paths.has_layers(disk) {
+                paths.remove_unused(disk, &trusted).await?;
+                paths
+                    .run_io(disk, |volume| layers::remove_siblings(volume, &[PART_INFIX]))
+                    .await?;
+                tables.extend(self.sealed(&disk.name).await?.used_tables().await?);
+            } else if self
+                .unless_needed(driver.prune(&volume, &trusted, &jobs))
+                .await?
+                .is_none()
+            {
+                return Ok(false);
+            }
+        }
+        // An undo brings layers back.
+        let can_undo = disks.with_view(|view| snapshots::restore_points(view, vm).replaced.is_some());
+        if has_all && !can_undo {
+            remove_unused_tables(tables).await?;
+        }
+        Ok(true)
+    }
+
+    async fn settle(&self) -> Result<(), DisksError> {
+        let LockedFiles { paths, sealable, .. } = self.files()?;
+        for disk in sealable.iter().filter(|disk| paths.has_layers(disk)) {
+            let list_sealed = |volume: &Path| layers::list_sibling_files(volume, LAYER_INFIX);
+            if !paths.run_io(disk, list_sealed).await?.is_empty()
+                && let Some(open) = self.open_disk(disk).await?
+            {
+                open.chain.recover().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// `None`: no program has it open.
+    async fn open_disk(&self, disk: &Disk) -> Result<Option<OpenDisk>, DisksError> {
+        let LockedFiles {
+            spec, paths, machine, ..
+        } = self.files()?;
+        let (chain, devices) = match machine {
+            Some(machine) => {
+                let (qmp, devices) = machine.borrow_monitor().await?;
+                (open_chains(machine, &qmp, paths, [disk])?.pop(), Some(devices))
+            }
+            None => (self.disks.replica_chain(self.vm, spec, paths, disk).await?, None),
+        };
+        Ok(chain.map(|chain| OpenDisk {
+            chain,
+            _devices: devices,
+            daemon: None,
+        }))
+    }
+
+    async fn inspect(&self) -> Result<Vec<DiskFiles>, DisksError> {
+        let LockedFiles { paths, sealable, .. } = self.files()?;
+        let mut found = Vec::new();
+        for disk in sealable.iter().filter(|disk| paths.has_layers(disk)) {
+            if !self.disks.driver(disk)?.exists(&paths.volume(disk)?).await? {
+                continue;
+            }
+            let (tree, sealed) = (paths.tree(disk).await?, self.sealed(&disk.name).await?);
+            let tables = Vec::from_iter(tree.0.keys().map(|tag| (tag.clone(), sealed.table(tag))));
+            let (layers, space) = paths.run_io(disk, move |volume| inspect_layers(volume, tables)).await?;
+            found.push(DiskFiles {
+                name: disk.name.clone(),
+                tree,
+                layers,
+                headroom_bytes: space.headroom_bytes(),
+            });
+        }
+        Ok(found)
+    }
+
+    /// Until a merge has ended, what the lower layer lacks is in the pool twice.
+    async fn check_merge_space(&self, disk: &Disk, pair: &[VolumeLayer]) -> Result<(), DisksError> {
+        let (paths, [upper, lower]) = (&self.files()?.paths, pair) else {
+            return Err(LayerError::ChainMismatch(disk.name.clone()).into());
+        };
+        let free_bytes = paths.run_io(disk, pool_space).await?.free_bytes;
+        let with_margin = |bytes: u64| bytes + bytes / 4;
+        let mut needed_bytes = with_margin(tokio::fs::metadata(&upper.path).await?.blocks() * 512);
+        if needed_bytes > free_bytes {
+            let tools = self.disks.disk_tools();
+            needed_bytes = with_margin(tools.merge_growth_bytes(disk, &paths.0, [upper, lower]).await?);
+        }
+        match disk.own_volume().filter(|_| needed_bytes > free_bytes) {
+            Some(volume) => {
+                let why = format!("needs {} MiB of free space to merge layers", needed_bytes >> 20);
+                Err(DisksError::NoSpace(volume.pool, why))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn seal(&self, below: &LayerName) -> Result<(), DisksError> {
+        let disk = self.disk(&below.disk)?;
+        let layers = self.files()?.paths.layers(disk).await?;
+        self.check_merge_space(disk, layers.get(..2).unwrap_or_default())
+            .await?;
+        let open = self.open_disk(disk).await?.ok_or(DisksError::VmInTransition)?;
+        seal_chain(
+            &open.chain,
+            &self.disks.context.qemu_img,
+            &snapshots::tag(new_seal_id()),
+        )
+        .await
+    }
+
+    async fn begin_merge(&self, merge: &Merge) -> Result<Merging, DisksError> {
+        let slot = take_slot(&self.disks.owners.merge_slots, merge.urgency)?;
+        let (paths, disk) = (&self.files()?.paths, self.disk(&merge.upper.disk)?);
+        let layers = paths.layers(disk).await?;
+        let is_pair = |pair: &[VolumeLayer]| pair.iter().map(layer_tag).eq([&merge.upper.tag, &merge.lower]);
+        let index = 1 + layers.windows(2).position(is_pair).ok_or(DisksError::VmInTransition)?;
+        self.check_merge_space(disk, &layers[index - 1..=index]).await?;
+        let open = match self.open_disk(disk).await? {
+            Some(open) => open,
+            None => {
+                let daemon = export_locally(disk, &paths.0, false).await?;
+                let (qmp, volume, disk) = (daemon.monitor(disk).await?, paths.volume(disk)?, disk.clone());
+                OpenDisk {
+                    chain: LayerChain { qmp, disk, volume },
+                    _devices: None,
+                    daemon: Some(daemon),
+                }
+            }
+        };
+        let sealed = self.sealed(&disk.name).await?;
+        let lower = sealed.table(&merge.lower);
+        sealed
+            .table(&merge.upper.tag)
+            .run_io(move |upper| upper.absorb(&lower))
+            .await?;
+        Ok(Merging {
+            disk: open,
+            layers,
+            index,
+            job: None,
+            _slot: slot,
+        })
+    }
+
+    async fn continue_merge(&mut self, merge: &Merge) -> Result<Outcome, DisksError> {
+        let mut merging = self.merge.take().ok_or(DisksError::VmInTransition)?;
+        let chain = &merging.disk.chain;
+        let is_done = match (merge.step, &merging.job) {
+            (MergeStep::Close { has_failed }, _) => {
+                let closed = chain.close_merge(&merging.layers[merging.index], has_failed).await;
+                if let Some(daemon) = merging.disk.daemon {
+                    daemon.stop().await;
+                }
+                return Ok(closed.map(|_| Outcome::Done)?);
+            }
+            (MergeStep::Flush, Some(job)) => chain.flush_merge(job).await.map(|()| true),
+            (MergeStep::Finalize, Some(_)) => chain.finalize_merge().await.map(|()| true),
+            _ => {
+                let copied = chain
+                    .copy_down(&merging.layers, merging.index, || self.is_needed())
+                    .await;
+                copied.map(|job| merging.job = job).map(|()| merging.job.is_some())
+            }
+        };
+        self.merge = Some(merging);
+        Ok(if is_done? { Outcome::Done } else { Outcome::Interrupted })
+    }
+
+    async fn repair(&mut self, layer: &LayerName, damaged: &Checksums) -> Result<Outcome, DisksError> {
+        // The other host takes its lock for this, and may be asking this one at the same time.
+        self.files = None;
+        let fetched = self.disks.fetch_clusters(self.vm, &layer.disk, damaged).await;
+        if !self.lock().await? {
+            return Ok(Outcome::Interrupted);
+        }
+        let sealed = self.sealed(&layer.disk).await?;
+        let Some((mut open, plan)) = self
+            .unless_needed(sealed.plan_repair(&layer.tag, damaged, fetched.clusters))
+            .await?
+        else {
+            return Ok(Outcome::Interrupted);
+        };
+        let clusters = open.repair(damaged, plan).await?;
+        open.close().await;
+        tracing::warn!(vm = %self.vm, ?layer, damaged = damaged.len(), repaired = clusters, "a layer is damaged");
+        Ok(Outcome::Repaired {
+            clusters,
+            has_asked_all: fetched.has_asked_all,
+        })
+    }
+
+    async fn report(&self, merge_problem: Option<&str>) -> Result<(), DisksError> {
+        let (disks, vm) = (self.disks, self.vm);
+        let looked_for = disks.with_view(|view| snapshots::restore_points(view, vm).snapshots);
+        let found = match looked_for.is_empty() {
+            true => Vec::new(),
+            false => disks.local_snapshot_names(vm).await?,
+        };
+        let has = |snapshot: &Snapshot| (snapshot.job, found.iter().any(|name| name == snapshot.name.as_str()));
+        let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
+        let report = |view: &ClusterView| snapshots::record_host_report(view, vm, disks.host, &has, merge_problem);
+        match disks.with_view(report) {
+            Some(_) => disks.commit_change(|view| Ok(report(view))).await,
+            None => Ok(()),
+        }
+    }
+}
+
+fn pool_space(file: &Path) -> std::io::Result<FilesystemSpace> {
+    let found = rustix::fs::statvfs(file)?;
+    Ok(FilesystemSpace {
+        total_bytes: found.f_blocks * found.f_frsize,
+        free_bytes: found.f_bavail * found.f_frsize,
+    })
+}
+
+fn inspect_layers(
+    volume: &Path,
+    tables: Vec<(String, ChecksumTable)>,
+) -> std::io::Result<(BTreeMap<String, LayerFile>, FilesystemSpace)> {
+    let mut found = BTreeMap::new();
+    for (tag, table) in tables {
+        let file = match tag.as_str() {
+            ACTIVE => volume.symlink_metadata()?,
+            tag => layers::sibling_path(volume, LAYER_INFIX, tag).symlink_metadata()?,
+        };
+        let layer = LayerFile {
+            used_bytes: file.blocks() * 512,
+            has_other_link: file.nlink() > 1,
+            table: table.state()?,
+        };
+        found.insert(tag, layer);
+    }
+    Ok((found, pool_space(volume)?))
+}

@@ -1,0 +1,243 @@
+//! Verifies what backups, exports and resyncs read, and takes what is damaged from another replica.
+//!
+//! Must never: pass on a cluster that does not match its checksum without saying so.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use plasmavmc_core::disks::{CLUSTER_BYTES, Checksums};
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots::scrub;
+use plasmavmc_kvm::argv::VolumeLayer;
+use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
+use plasmavmc_types::{Disk, ReplicaState, ShortName, VmId};
+
+use super::checksums::SealedLayers;
+use super::peer::{invalid_message, parse_id};
+use super::{DiskManager, DisksError, VmPaths};
+use crate::content::DiskReader;
+use crate::content::checksums::{Expected, checksum};
+
+const CLUSTERS_PER_REQUEST: usize = 32;
+
+/// The checksums of some layers of one disk.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    disks: DiskManager,
+    vm: VmId,
+    disk: Disk,
+    paths: VmPaths,
+    layers: Vec<VolumeLayer>,
+    expected: Arc<Expected>,
+}
+
+/// What other hosts have of some clusters.
+#[derive(Debug)]
+pub(crate) struct Fetched {
+    pub clusters: BTreeMap<u64, Vec<u8>>,
+    /// Whether every host with a replica has answered.
+    pub has_asked_all: bool,
+}
+
+/// Data that was read.
+#[derive(Debug)]
+pub(crate) struct Mended {
+    pub data: Vec<u8>,
+    /// The clusters in it that are damaged, and that no host has supplied.
+    pub lost: Vec<u64>,
+    pub has_asked_all: bool,
+}
+
+/// Reads a disk that does not change. It fails rather than return damaged data.
+#[derive(Debug)]
+pub struct VerifiedReader {
+    pub(super) reader: DiskReader,
+    pub(super) verifier: Verifier,
+}
+
+impl VerifiedReader {
+    pub fn remaining_bytes(&self) -> u64 {
+        self.reader.remaining_bytes()
+    }
+
+    /// The next block, and where it begins.
+    pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, DisksError> {
+        let read = self.reader.next_block().await;
+        let Some((start, block)) = self.verifier.note_failure(read).await? else {
+            return Ok(None);
+        };
+        let mended = self.verifier.mend(start, block).await?;
+        match mended.lost.first() {
+            Some(cluster) => Err(self.verifier.damage_error(*cluster)),
+            None => Ok(Some((start, mended.data))),
+        }
+    }
+}
+
+impl Verifier {
+    /// `layers` are adjacent, newest first. No merge may run while this is used.
+    pub async fn new(
+        disks: &DiskManager,
+        vm: VmId,
+        paths: &VmPaths,
+        disk: &Disk,
+        layers: &[VolumeLayer],
+    ) -> Result<Self, DisksError> {
+        let expected = match layers.is_empty() {
+            true => Expected::default(),
+            false => {
+                SealedLayers::new(disks, vm, paths, disk)
+                    .await?
+                    .expected(layers)
+                    .await?
+            }
+        };
+        Ok(Self {
+            disks: disks.clone(),
+            vm,
+            disk: disk.clone(),
+            paths: paths.clone(),
+            layers: layers.to_vec(),
+            expected: Arc::new(expected),
+        })
+    }
+
+    async fn request_scrub(&self) -> Result<(), DisksError> {
+        let (disks, vm) = (&self.disks, self.vm);
+        disks
+            .commit_change(|view| Ok(scrub::note_damage(view, vm, disks.host)))
+            .await
+    }
+
+    /// Passes on the result of a read. A scrub repairs a cluster that cannot be read, too.
+    pub async fn note_failure<T, E: Into<DisksError>>(&self, read: Result<T, E>) -> Result<T, DisksError> {
+        let read = read.map_err(Into::into);
+        if read.is_err() && !self.expected.0.is_empty() {
+            self.request_scrub().await?;
+        }
+        read
+    }
+
+    /// Verifies the whole clusters in data that begins at this offset.
+    pub async fn mend(&self, start: u64, data: Vec<u8>) -> Result<Mended, DisksError> {
+        let expected = Arc::clone(&self.expected);
+        let (mut data, mut damaged) = match expected.0.is_empty() {
+            true => (data, Checksums::new()),
+            false => blocking_io(move || expected.find_damage(start, &data).map(|damaged| (data, damaged))).await?,
+        };
+        if !damaged.is_empty() {
+            let sealed = SealedLayers::new(&self.disks, self.vm, &self.paths, &self.disk).await?;
+            damaged = Box::pin(sealed.confirm_damage(&self.layers, damaged)).await?;
+        }
+        let (mut lost, mut has_asked_all) = (Vec::new(), true);
+        if !damaged.is_empty() {
+            self.request_scrub().await?;
+            let fetched = self.disks.fetch_clusters(self.vm, &self.disk.name, &damaged).await;
+            has_asked_all = fetched.has_asked_all;
+            for cluster in damaged.into_keys() {
+                let place = &mut data[(cluster * CLUSTER_BYTES - start) as usize..][..CLUSTER_BYTES as usize];
+                match fetched.clusters.get(&cluster).filter(|it| it.len() == place.len()) {
+                    Some(intact) => place.copy_from_slice(intact),
+                    None => lost.push(cluster),
+                }
+            }
+        }
+        Ok(Mended {
+            data,
+            lost,
+            has_asked_all,
+        })
+    }
+
+    pub fn damage_error(&self, cluster: u64) -> DisksError {
+        let (host, remedy) = self
+            .disks
+            .with_view(|view| (view.host_name(self.disks.host), scrub::backup_remedy(view, self.vm)));
+        DisksError::Damaged(format!(
+            "disk {} is damaged at {} KiB on host {host}, and no other host could supply that data. {remedy}",
+            self.disk.name,
+            (cluster * CLUSTER_BYTES) >> 10
+        ))
+    }
+}
+
+impl DiskManager {
+    /// Asks all other hosts with a replica, also one that is out of sync. The caller does not hold the VM's lock.
+    pub(super) async fn fetch_clusters(&self, vm: VmId, disk: &ShortName, wanted: &Checksums) -> Fetched {
+        let hosts = self.with_view(|view| {
+            let set = ReplicaSet::for_vm(view, vm)?;
+            let others = set.hosts_with_data_except(self.host);
+            Some(Vec::from_iter(others.map(|host| (host, set.has_open_session(host)))))
+        });
+        let (mut clusters, mut has_asked_all) = (BTreeMap::new(), true);
+        for (host, is_online) in hosts.unwrap_or_default() {
+            has_asked_all &= is_online;
+            let missing = wanted
+                .iter()
+                .filter(|(cluster, _)| is_online && !clusters.contains_key(*cluster));
+            for part in Vec::from_iter(missing.map(|(cluster, entry)| (*cluster, *entry))).chunks(CLUSTERS_PER_REQUEST)
+            {
+                let request = ReadClustersRequest {
+                    vm: vm.to_string(),
+                    disk: disk.to_string(),
+                    checksums: part.iter().copied().collect(),
+                };
+                let read = self.call_host(host, |mut client| async move { client.read_clusters(request).await });
+                match read.await {
+                    Ok(response) => {
+                        let is_right = |(cluster, data): &(u64, Vec<u8>)| wanted.get(cluster) == Some(&checksum(data));
+                        clusters.extend(response.clusters.into_iter().filter(is_right));
+                    }
+                    Err(error) => {
+                        tracing::warn!(%vm, %host, %error, "cannot read from the other replica");
+                        has_asked_all = false;
+                        break;
+                    }
+                }
+            }
+        }
+        Fetched {
+            clusters,
+            has_asked_all,
+        }
+    }
+
+    /// Looks for clusters with these checksums in all sealed layers. Hosts may have merged them differently.
+    pub async fn read_clusters(&self, mut request: ReadClustersRequest) -> Result<ReadClustersResponse, DisksError> {
+        let vm = parse_id(&request.vm)?;
+        if request.checksums.len() > CLUSTERS_PER_REQUEST {
+            return Err(invalid_message());
+        }
+        // A resync to this host has the lock, and its sender may be the caller. Nothing is merged meanwhile.
+        let state = self.with_view(|view| Some(ReplicaSet::for_vm(view, vm)?.replica(self.host)?.state));
+        let _lock = match state {
+            Some(ReplicaState::Syncing) => None,
+            _ => Some(self.context.vm_locks.lock(vm).await),
+        };
+        let (paths, disk) = self.find_disk(vm, &request.disk).await?;
+        let sealed = SealedLayers::new(self, vm, &paths, &disk).await?;
+        let mut clusters = BTreeMap::new();
+        let tags = match sealed.tags().await {
+            Err(error) if error.is_caused_by_files() => Vec::new(),
+            tags => tags?,
+        };
+        for tag in tags {
+            if request.checksums.is_empty() || !sealed.can_open(&tag).await? {
+                continue;
+            }
+            let mut layer = sealed.open(&tag).await?;
+            for (cluster, expected) in &request.checksums {
+                clusters.extend(
+                    layer
+                        .read_intact(*cluster, *expected)
+                        .await?
+                        .map(|data| (*cluster, data)),
+                );
+            }
+            layer.close().await;
+            request.checksums.retain(|cluster, _| !clusters.contains_key(cluster));
+        }
+        Ok(ReadClustersResponse { clusters })
+    }
+}
