@@ -111,6 +111,13 @@ breaks! {
     InBeforeLayers = "in-before-layers", "an attached replica enters the set before its layers have arrived";
     SnapshotKeepsSet = "snapshot-keeps-set", "a replica that has missed a snapshot stays in sync";
     SnapshotKeepsResync = "snapshot-keeps-resync", "a resync is not restarted by a snapshot";
+    SealIgnoresResume = "seal-ignores-resume", "a replica's seal is confirmed although the guest did not stay paused";
+    MergeIgnoresFlush = "merge-ignores-flush", "a merge drops the upper layer although the flush of the lower one has failed";
+    MergeLosesChecksums = "merge-loses-checksums", "a merge does not keep the checksums of the lower layer";
+    MergeBeforeCompare = "merge-before-compare", "a layer is merged before its checksums are compared";
+    RepairHidesCopyUp = "repair-hides-copy-up", "a repair does not note that the layers above may have copied the damage";
+    NoSealAfterRepair = "no-seal-after-repair", "no checkpoint follows a repair, so damage that was copied up stays";
+    ResyncUnverified = "resync-unverified", "a resync does not verify what it sends";
     WaitsForBetterCopy = "waits-for-better-copy", "a rebooted replica waits for one in sync that may not run the VM";
     NoRejoinWhenOff = "no-rejoin-when-off", "a rebooted replica of a VM that was forced off does not rejoin";
 }

@@ -103,6 +103,10 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
         setup.interrupt_percent = [0, 1, 3, 6][rng.index(4)];
         setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
         setup.guards_hang = rng.percent_chance(10);
+        // A guest that goes on soon overwrites what it has copied up.
+        if broken == Some(Break::NoSealAfterRepair) {
+            setup.guests_idle_from_ms = HEAL_AT_MS;
+        }
     }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
@@ -123,6 +127,9 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     } else {
         add_faults(&mut faults);
         add_independent_events(&setup, profile, broken, &mut events);
+    }
+    if profile == FaultProfile::Replicas {
+        replicas::add_rot(&setup, broken, &mut events);
     }
     let has_rules = matches!(
         profile,

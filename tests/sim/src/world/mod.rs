@@ -74,6 +74,11 @@ pub struct SimCounters {
     pub resyncs: u64,
     pub cold_starts: u64,
     pub handovers: u64,
+    pub merges: u64,
+    /// Blocks that have rotted, repairs, and rot that may stay because nothing could decide against it.
+    pub rotted: u64,
+    pub repairs: u64,
+    pub rot_excused: u64,
     /// VMs that needed a person in the end.
     pub stranded: u64,
     pub accepted_losses: u64,
@@ -95,6 +100,10 @@ impl std::ops::AddAssign for SimCounters {
         self.resyncs += other.resyncs;
         self.cold_starts += other.cold_starts;
         self.handovers += other.handovers;
+        self.merges += other.merges;
+        self.rotted += other.rotted;
+        self.repairs += other.repairs;
+        self.rot_excused += other.rot_excused;
         self.stranded += other.stranded;
         self.accepted_losses += other.accepted_losses;
     }

@@ -87,12 +87,10 @@ fn disabled_rules_of_replicas_lose_writes() {
         Break::QuitWithoutFlush,
         Break::OneDisk,
     ] {
-        assert_eq!(
-            detect_break(1, 400, broken).rule,
-            Some("no lost write"),
-            "{}",
-            broken.word()
-        );
+        // A comparison of the replicas may find the loss before the guest does.
+        let rule = detect_break(1, 400, broken).rule;
+        let is_lost = matches!(rule, Some("no lost write" | "equal seals"));
+        assert!(is_lost, "{}: {rule:?}", broken.word());
     }
 }
 
@@ -106,6 +104,11 @@ fn disabled_rules_of_replicas_lose_snapshots() {
 #[test]
 fn a_stopped_vm_that_cannot_follow_its_only_replica_is_listed() {
     assert_eq!(simulate_seed(6_703_660, None, None).0.violations, []);
+}
+
+#[test]
+fn a_repair_that_has_failed_is_tried_again() {
+    assert_eq!(simulate_seed(1081, None, None).0.violations, []);
 }
 
 #[test]

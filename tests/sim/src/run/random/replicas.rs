@@ -3,8 +3,32 @@
 use plasmavmc_types::{HostMode, OperationKind};
 
 use super::faults::FaultGenerator;
+use super::{FAULTS_FROM_MS, HEAL_AT_MS};
+use crate::breaks::Break;
+use crate::rng::Rng;
+use crate::setup::SimSetup;
 use crate::world::external::ExternalEvent;
 use crate::world::replicas::StorageFault;
+
+/// It has its own random numbers, so that the other events of a seed stay the same.
+pub(super) fn add_rot(setup: &SimSetup, broken: Option<Break>, events: &mut Vec<(u64, ExternalEvent)>) {
+    let mut rng = Rng::new(setup.seed ^ 0x707);
+    for _ in 0..rng.below(6) {
+        let site = rng.index(setup.hosts.len());
+        // Earlier, some seal of a user would follow anyway.
+        let from_ms = match broken {
+            Some(Break::NoSealAfterRepair) => HEAL_AT_MS - 3000,
+            _ => FAULTS_FROM_MS,
+        };
+        let at_ms = rng.in_range((from_ms, HEAL_AT_MS - 1));
+        events.push((at_ms, ExternalEvent::Storage(site, StorageFault::Rot)));
+        // Only the rebuild of a replica sends layers that both hosts have had.
+        if broken == Some(Break::ResyncUnverified) {
+            let other = (site + 1) % setup.hosts.len();
+            events.push((at_ms + 1, ExternalEvent::Storage(other, StorageFault::DamageHeaders)));
+        }
+    }
+}
 
 impl FaultGenerator<'_> {
     fn add_host_reboot(&mut self, site: usize, at_ms: u64, until_ms: u64) {

@@ -4,8 +4,10 @@
 //!   at every acknowledgement, and     a replica that is recorded as in sync has every flushed write on its disk, and
 //!   every change of the record        every acknowledged write unless its host has rebooted since
 //!   at every start and migration      the guest finds every acknowledged write; after a cold start, every flushed one
+//!   at every step of a merge          the disk has the data of every trusted seal
 //!   at every deletion                 enough other replicas remain on live hosts
-//!   at the end                        a VM has its number of replicas, all in sync and intact, also while it is off
+//!   at the end                        a VM has its number of replicas, all in sync and intact, also while it is off;
+//!                                   no rot is left, unless it is reported or had no intact copy to be compared with
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,6 +15,8 @@ use std::collections::BTreeMap;
 use plasmavmc_core::replicas::accept::accept_stale_replica;
 use plasmavmc_core::replicas::replica::PoolDiskState;
 use plasmavmc_core::replicas::{ReplicaSet, record};
+use plasmavmc_core::snapshots::seals::TrustedSeals;
+use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, Incarnation, PauseCause, ReplicaRecord, ReplicaState, VmId};
@@ -37,6 +41,9 @@ pub struct WriteLedger {
     read_at_start: Vec<u64>,
     /// When the replica of a host was marked as surplus.
     surplus_since_ms: BTreeMap<HostId, u64>,
+    has_rotted: bool,
+    /// Rot was copied up and then sent or merged before a comparison was possible, or its intact copy was gone.
+    may_keep_rot: bool,
 }
 
 impl Default for WriteLedger {
@@ -47,6 +54,8 @@ impl Default for WriteLedger {
             incarnation: None,
             read_at_start: Vec::new(),
             surplus_since_ms: BTreeMap::new(),
+            has_rotted: false,
+            may_keep_rot: false,
         }
     }
 }
@@ -93,6 +102,58 @@ impl World {
             rule,
             format!("{} on {}: {text}", self.vm_name(vm), self.sites[site].name),
         );
+    }
+
+    pub(super) fn has_rotted(&self, vm: VmId) -> bool {
+        self.checker.ledgers.get(&vm).is_some_and(|it| it.has_rotted)
+    }
+
+    pub(super) fn note_rot(&mut self, vm: VmId) {
+        self.write_ledger_mut(vm).has_rotted = true;
+        self.counts.rotted += 1;
+    }
+
+    pub(super) fn excuse_rot(&mut self, vm: VmId) {
+        let is_new = !std::mem::replace(&mut self.write_ledger_mut(vm).may_keep_rot, true);
+        self.counts.rot_excused += u64::from(is_new);
+    }
+
+    /// These guests never change a buffer during a write, so a comparison has to decide every difference.
+    pub(super) fn check_difference(&mut self, site: usize, vm: VmId) {
+        if !self.write_ledger_mut(vm).may_keep_rot && self.counts.accepted_losses == 0 {
+            self.report_disk_violation("equal seals", site, vm, "two hosts differ at a seal, and neither loses");
+        }
+    }
+
+    pub(super) fn check_sealed_data(&mut self, site: usize, vm: VmId, trusted: &TrustedSeals) {
+        let Some(layers) = self.sites[site].storage.files.get(&vm).map(|file| &file.layers) else {
+            return;
+        };
+        let newest = layers.tree.0.get(ACTIVE).into_iter().flatten();
+        let mut tags = trusted
+            .tags
+            .keys()
+            .chain(newest)
+            .filter(|tag| !layers.tree.chain(tag).is_empty());
+        if let Some(tag) = tags.find(|tag| layers.durable_values(tag) != layers.files[*tag].sealed_values) {
+            let text = format!("layer {tag} has changed: {layers:?}");
+            self.report_disk_violation("sealed data stays", site, vm, &text);
+        }
+    }
+
+    /// Rot that an in-sync replica still has, although it is neither reported nor excused.
+    fn hidden_rot(&self, set: &ReplicaSet<'_>) -> Option<String> {
+        self.checker
+            .ledgers
+            .get(&set.vm)
+            .filter(|it| it.has_rotted && !it.may_keep_rot)?;
+        let copies = self.sites.iter().filter(|site| set.is_in_sync(site.host));
+        let copies = Vec::from_iter(copies.filter_map(|site| Some((site, site.storage.files.get(&set.vm)?))));
+        let has_intact = copies.iter().any(|(_, file)| !file.has_rot() && file.damage.is_none());
+        let is_alone = copies.len() < 2;
+        let mut rotten = copies.iter().filter(|(_, file)| file.has_rot());
+        let (site, file) = rotten.find(|(site, _)| has_intact || !is_alone && !set.is_damaged(site.host))?;
+        Some(format!("{} has rot on {}: {file:?}", self.vm_name(set.vm), site.name))
     }
 
     fn is_qemu_superseded(&mut self, site: usize, vm: VmId) -> bool {
@@ -358,6 +419,9 @@ impl World {
     pub fn replica_convergence_gap(&self, vm: VmId) -> Option<String> {
         let view = self.store.latest_view();
         let known = ReplicaSet::for_vm(view, vm)?;
+        if let Some(rot) = self.hidden_rot(&known) {
+            return Some(rot);
+        }
         let site = &self.sites[self.site_index(known.primary())];
         let graph = site.storage.graphs.get(&vm);
         let replicas = &known.replicas.value.replicas;

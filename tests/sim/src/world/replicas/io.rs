@@ -234,12 +234,13 @@ impl World {
     }
 
     fn execute_io(&mut self, site: usize, vm: VmId, request: IoRequest) -> IoResponse {
+        let may_have_rot = self.has_rotted(vm);
         let storage = &mut self.sites[site].storage;
         let Some(file) = storage.files.get_mut(&vm).filter(|_| !storage.is_failing) else {
             return IoResponse::Error;
         };
         match request {
-            IoRequest::Write { block, value } => file.cached[block] = value,
+            IoRequest::Write { block, value } => file.write(block, value, may_have_rot),
             IoRequest::Flush => file.durable = file.cached,
         }
         if let Some(tag) = file.layers.late_seal.take() {

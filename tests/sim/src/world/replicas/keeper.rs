@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_core::disks::seal::Sealing;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::replicas::{ReplicaSet, primary, record, replica};
 use plasmavmc_core::snapshots::scrub;
@@ -9,7 +10,7 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, revision_of};
 use plasmavmc_types::{HostId, ReplicaEpoch, VmId};
 
-use super::layers::PendingSeal;
+use super::owner::SimOwner;
 use super::primary::{Primary, Resync};
 use super::storage::{Damage, NbdExport, ReplicaFile};
 use crate::breaks::Break;
@@ -58,7 +59,11 @@ pub struct Keeper {
     pub(super) primary: Option<Primary>,
     pub(super) flushed_at: Option<ReplicaEpoch>,
     pub(super) offline_resync: Option<Resync>,
-    pub(super) seal: Option<PendingSeal>,
+    pub(super) seal: Option<Sealing>,
+    pub(super) owner: SimOwner,
+    pub(super) next_scrub_ms: u64,
+    /// Of the seal or the owner. The keeper does not wait for it.
+    commit_beside: Option<PendingCommit>,
     commit: Option<PendingCommit>,
     is_answered: bool,
     next_step_ms: u64,
@@ -67,6 +72,16 @@ pub struct Keeper {
 impl Keeper {
     pub(super) fn is_resyncing(&self) -> bool {
         self.offline_resync.is_some() || self.primary.as_ref().is_some_and(|primary| primary.resync.is_some())
+    }
+
+    /// Whether a resync has the lock of the disks.
+    pub(super) fn has_lent_files(&self) -> bool {
+        let resync = self.primary.as_ref().and_then(|primary| primary.resync);
+        resync.is_some_and(|resync| resync.has_files())
+    }
+
+    pub(super) fn is_committing_beside(&self) -> bool {
+        self.commit_beside.is_some()
     }
 }
 
@@ -130,10 +145,10 @@ impl World {
             .server
             .as_mut()
             .and_then(|server| server.keepers.get_mut(&vm));
-        if let Some(commit) = keeper
-            .and_then(|keeper| keeper.commit.as_mut())
-            .filter(|commit| commit.number == number)
-        {
+        let mut pending = keeper
+            .into_iter()
+            .flat_map(|it| it.commit.iter_mut().chain(&mut it.commit_beside));
+        if let Some(commit) = pending.find(|commit| commit.number == number) {
             commit.outcome = Some(outcome);
             self.schedule_reconcile(site, 1);
         }
@@ -193,9 +208,11 @@ impl KeeperStep<'_> {
             && qemu.is_none()
             && self.view.vms.get(&self.vm).is_some_and(record::is_at_rest);
         self.keeper.offline_resync.take_if(|_| !is_at_rest);
-        self.maintain_layers(&known);
-        if let Some(report) = self.scrub(&known) {
-            return self.commit(report, PostCommitAction::Nothing);
+        self.step_owner();
+        self.seal_at_random(&known);
+        self.request_scrub(&known);
+        if self.step_seal() {
+            return !self.keeper.is_committing_beside();
         }
         if let Some(action) = self.decide_file_action(&known, qemu.is_some()) {
             return self.apply_file_action(&known, action);
@@ -243,6 +260,29 @@ impl KeeperStep<'_> {
             then,
         });
         true
+    }
+
+    /// Commits a change, if there is one, and decides it again after a race. `None`: call this again later.
+    pub fn commit_beside(&mut self, decide: impl FnOnce() -> Option<Transaction>) -> Option<bool> {
+        if let Some(commit) = self.keeper.commit_beside.take() {
+            match commit.outcome {
+                Some(TxnOutcome::Done(revision)) if revision <= self.view.revision => return Some(true),
+                _ if self.world.now_ms >= commit.deadline_ms => return Some(false),
+                Some(TxnOutcome::Raced) if self.is_view_current() => {}
+                _ => {
+                    self.keeper.commit_beside = Some(commit);
+                    return None;
+                }
+            }
+        }
+        let Some(change) = decide() else { return Some(true) };
+        self.keeper.commit_beside = Some(PendingCommit {
+            number: self.propose(change),
+            deadline_ms: self.world.now_ms + COMMIT_TIMEOUT_MS,
+            outcome: None,
+            then: PostCommitAction::Nothing,
+        });
+        None
     }
 
     /// Sends a transaction without waiting for it, and returns its number.

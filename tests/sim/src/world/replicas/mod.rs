@@ -5,19 +5,22 @@
 //!   io        the guest writes and flushes; QEMU sends each request to its disk and all attached replicas
 //!   keeper    the keeper's loop, and its handshakes with the VM loop and with other hosts
 //!   primary   the keeper beside a running QEMU: attaches, syncs and detaches replicas
-//!   layers    seals, merges, and the transfers of a resync
+//!   layers    sealed layers and their checksums
+//!   owner     merges, comparisons and scrubs;  transfer: seals and resyncs
 //!   check     which data each replica must have
 //!   breaks    disabled rules
 //! ```
-//! The decisions come from [`plasmavmc_core::replicas`]. The rest models `plasmavmc_disks::replicas`.
+//! The decisions come from [`plasmavmc_core::replicas`] and [`plasmavmc_core::disks`]. The rest models files and QEMU.
 
 mod breaks;
 mod check;
 mod io;
 mod keeper;
 mod layers;
+mod owner;
 mod primary;
 mod storage;
+mod transfer;
 
 pub use check::WriteLedger;
 pub use keeper::{Keeper, StartApproval};

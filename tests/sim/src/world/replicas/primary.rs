@@ -39,6 +39,23 @@ pub(super) struct Resync {
     deadline_ms: u64,
     /// The keeper adds it to the graph, and does nothing else meanwhile.
     is_attaching: bool,
+    /// The numbers of the seals that it has sent last.
+    sent: [u32; 16],
+}
+
+impl Resync {
+    pub fn has_files(&self) -> bool {
+        self.is_attaching || self.join.phase == ResyncPhase::Prepared
+    }
+
+    pub fn has_sent(&self, seal: OperationId) -> bool {
+        self.sent.contains(&(seal.as_uuid().as_u128() as u32))
+    }
+
+    pub fn note_sent(&mut self, seal: OperationId) {
+        self.sent.rotate_right(1);
+        self.sent[0] = seal.as_uuid().as_u128() as u32;
+    }
 }
 
 impl KeeperStep<'_> {
@@ -148,9 +165,7 @@ impl KeeperStep<'_> {
         }
         let is_stalled = qemu.run == SimRunState::Paused(PauseCause::IoError);
         let has_failed_disk = is_stalled && self.block_graph().error == Some(IoError::LocalDisk);
-        let is_due = primary
-            .retry_io_at_ms
-            .map_or(!primary.members.is_empty(), |at| at <= self.world.now_ms);
+        let is_due = primary::is_retry_due(primary.retry_io_at_ms, self.world.now_ms, !primary.members.is_empty());
         let retries = is_stalled && !has_failed_disk && is_due;
         let guest = match qemu.run {
             SimRunState::Shutdown => GuestRunState::Off,
@@ -253,6 +268,7 @@ impl KeeperStep<'_> {
             seal: Some(crate::ids::operation(key)),
             deadline_ms: 0,
             is_attaching: false,
+            sent: Default::default(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ReplicaEpoch, VmId};
@@ -117,10 +118,12 @@ pub enum StorageFault {
     /// Damages the replicas that no QEMU on this host has open.
     DamageHeaders,
     DamageTables,
+    /// Damages one sealed block of each VM that has not had that, and has another replica in sync.
+    Rot,
 }
 
 impl StorageFault {
-    const NAMES: [(Self, &str); 8] = [
+    const NAMES: [(Self, &str); 9] = [
         (Self::FailDisk, "fail-disk"),
         (Self::StallExports, "stall-exports"),
         (Self::KillExports, "kill-exports"),
@@ -129,6 +132,7 @@ impl StorageFault {
         (Self::ReplacePool, "replace-pool"),
         (Self::DamageHeaders, "damage-headers"),
         (Self::DamageTables, "damage-tables"),
+        (Self::Rot, "rot"),
     ];
 
     pub fn from_name(word: &str) -> Option<Self> {
@@ -182,6 +186,29 @@ impl World {
             StorageFault::BackUpPool | StorageFault::ReplacePool => {}
             StorageFault::DamageHeaders => self.damage_replicas(site, Damage::Header),
             StorageFault::DamageTables => self.damage_replicas(site, Damage::Tables),
+            StorageFault::Rot => self.rot_replicas(site),
+        }
+    }
+
+    fn rot_replicas(&mut self, site: usize) {
+        for vm in Vec::from_iter(self.sites[site].storage.files.keys().copied()) {
+            let set = ReplicaSet::for_vm(self.store.latest_view(), vm);
+            let in_sync = self
+                .sites
+                .iter()
+                .filter(|it| set.is_some_and(|set| set.is_in_sync(it.host)));
+            let is_due = in_sync.count() > 1 && !self.has_rotted(vm);
+            let first = self.side_rng.index(BLOCKS_PER_VM);
+            if is_due
+                && self.sites[site]
+                    .storage
+                    .files
+                    .get_mut(&vm)
+                    .is_some_and(|file| file.rot(first))
+            {
+                self.note_rot(vm);
+                self.trace_replicas(site, vm, || "a block rots".to_owned());
+            }
         }
     }
 
@@ -209,6 +236,7 @@ impl World {
                 file.durable[block] = file.cached[block];
             }
             file.cached = file.durable;
+            file.layers.lose_page_cache();
         }
     }
 
