@@ -39,6 +39,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of chunks in flight.
 const QUEUE_CAPACITY: usize = 8;
+/// How many files of one image a host is asked for. Each of its pools may have one, and some may be damaged.
+const MAX_FILES_PER_HOST: u32 = 8;
 
 /// Why a VM has to wait for an image.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -252,25 +254,36 @@ impl ImageManager {
         let partial = path.with_file_name(self.partial_file_name(volume.as_str()));
         let mut problems = Vec::new();
         for (_, host, address) in hosts {
-            state.send_modify(|state| {
-                state.host.clone_from(&host);
-                state.progress = Progress::default();
-            });
-            let copied = async {
-                let chunks = self.fetch_from_peer(&address, volume).await?;
-                receive_image(chunks, volume, &partial, available_bytes, state).await?;
-                let target = path.to_owned();
-                let named = failpoint::COPY
-                    .wrap(pool_fs::run(&partial, move |partial| pool_fs::rename(partial, target)))
-                    .await;
-                named.map_err(|error| write_error(path, error))
-            };
-            match copied.await {
-                Ok(()) => return Ok(()),
-                Err(problem) => problems.push(format!("{host}: {problem}")),
+            for skip in 0..MAX_FILES_PER_HOST {
+                state.send_modify(|state| {
+                    state.host.clone_from(&host);
+                    state.progress = Progress::default();
+                });
+                let chunks = match self.fetch_from_peer(&address, volume, skip).await {
+                    Ok(chunks) => chunks,
+                    Err(problem) => {
+                        // Otherwise the problem of its first file says more.
+                        if skip == 0 {
+                            problems.push(format!("{host}: {problem}"));
+                        }
+                        break;
+                    }
+                };
+                let copied = async {
+                    receive_image(chunks, volume, &partial, available_bytes, state).await?;
+                    let target = path.to_owned();
+                    let named = failpoint::COPY
+                        .wrap(pool_fs::run(&partial, move |partial| pool_fs::rename(partial, target)))
+                        .await;
+                    named.map_err(|error| write_error(path, error))
+                };
+                match copied.await {
+                    Ok(()) => return Ok(()),
+                    Err(problem) => problems.push(format!("{host}: {problem}")),
+                }
+                // If this fails, the cleaner removes it later.
+                let _ = pool_fs::run(&partial, pool_fs::remove_file).await;
             }
-            // If this fails, the cleaner removes it later.
-            let _ = pool_fs::run(&partial, pool_fs::remove_file).await;
         }
         Err(problems.join("; "))
     }
@@ -278,11 +291,11 @@ impl ImageManager {
     /// Sends the file of an image to another host.
     pub async fn send_to_peer(
         &self,
-        volume: &str,
+        request: &FetchImageRequest,
     ) -> Result<mpsc::Receiver<Result<FetchImageResponse, Status>>, Status> {
-        let opened = match ShortName::new(volume) {
+        let opened = match ShortName::new(request.volume.as_str()) {
             Ok(volume) if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) => {
-                self.open_image_file(&volume).await
+                self.open_image_file(&volume, request.skip).await
             }
             _ => None,
         };
@@ -314,9 +327,11 @@ impl ImageManager {
         &self,
         address: &Address,
         volume: &ShortName,
+        skip: u32,
     ) -> Result<Streaming<FetchImageResponse>, String> {
         let request = FetchImageRequest {
             volume: volume.to_string(),
+            skip,
         };
         let response = peers::call(&self.deps.tls, address, RESPONSE_TIMEOUT, |mut server| async move {
             server.fetch_image(request).await
@@ -324,8 +339,8 @@ impl ImageManager {
         response.await.map_err(|status| status.message().to_owned())
     }
 
-    /// The file of an image in one of this host's pools, with its size.
-    async fn open_image_file(&self, volume: &ShortName) -> Option<(File, u64)> {
+    /// The file of an image in one of this host's pools, with its size. The first `skip` files are passed over.
+    async fn open_image_file(&self, volume: &ShortName, mut skip: u32) -> Option<(File, u64)> {
         for (_, location) in self.deps.pools.locations() {
             if self.deps.storage.space(&location).await.is_err() {
                 continue;
@@ -337,7 +352,10 @@ impl ImageManager {
                 Some((file, bytes))
             });
             if let Ok(Ok(Some(found))) = timeout(RESPONSE_TIMEOUT, opens).await {
-                return Some(found);
+                if skip == 0 {
+                    return Some(found);
+                }
+                skip -= 1;
             }
         }
         None

@@ -99,7 +99,7 @@ impl Node for NodeService {
 
     async fn fetch_image(&self, request: Request<FetchImageRequest>) -> RpcResult<Self::FetchImageStream> {
         let images = self.local.images.as_ref().ok_or(ApiError::Witness)?;
-        let pieces = images.send_to_peer(&request.get_ref().volume).await?;
+        let pieces = images.send_to_peer(request.get_ref()).await?;
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
     }
 
