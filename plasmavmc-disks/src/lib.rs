@@ -6,7 +6,7 @@
 //!   content     reads and writes what a guest sees of a disk, and its checksums
 //!   files       which other files of the host a VM may name
 //!   firmware    the UEFI variables and the TPM state of a VM
-//!   images      pulls, copies and removes images
+//!   images      pulls, copies, scrubs and removes images
 //!   replicas    one task for each VM that has a replica here
 //!   layers      seals, merges and replaces the files of a disk;  locks: one at a time for each VM
 //!   operations  snapshot, revert, backup, restore, import, export; the scheduler of backup plans

@@ -6,6 +6,8 @@
 //!
 //! Must never: let a guest write to a disk while it is read.
 
+pub mod scrub;
+
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{

@@ -209,6 +209,8 @@ fn clean_pool(
         }
         // Another host that shares the pool may have removed it already.
         failpoint::CLEAN.wrap_blocking(|| layers::remove_if_exists(image))?;
+        // A result without its image does no harm.
+        let _ = pool_fs::remove_file(super::scrub::result_path(image));
         tracing::info!(file = %image.display(), "removed the file of a deleted image");
     }
     Ok(())

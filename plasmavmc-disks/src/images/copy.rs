@@ -227,7 +227,7 @@ impl ImageManager {
         state
     }
 
-    fn display_name(&self, volume: &ShortName) -> String {
+    pub(super) fn display_name(&self, volume: &ShortName) -> String {
         let name = self.deps.cache.read(|view| {
             let mut images = view.images.values();
             let image = images.find(|image| image.value.digest.volume_name() == *volume)?;
@@ -236,7 +236,8 @@ impl ImageManager {
         name.map_or_else(|| format!("the image in file {volume}"), |name| format!("image {name}"))
     }
 
-    async fn copy_into_pool(
+    /// Copies the first intact file that a host has to `path`.
+    pub(super) async fn copy_into_pool(
         &self,
         pool: &PoolName,
         volume: &ShortName,
@@ -251,7 +252,8 @@ impl ImageManager {
         });
         // Another pool of this host may have it.
         hosts.sort_by_key(|(id, ..)| *id != self.deps.host);
-        let partial = path.with_file_name(self.partial_file_name(volume.as_str()));
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let partial = path.with_file_name(self.partial_file_name(&name));
         let mut problems = Vec::new();
         for (_, host, address) in hosts {
             for skip in 0..MAX_FILES_PER_HOST {

@@ -5,6 +5,7 @@
 //!   disk     a disk of a VM that is off --> the same
 //!   copy     a pool of another host --> a pool of this host, when a VM needs it
 //!   ceph     the file of an image --> an RBD image, when a VM in Ceph needs it
+//!   scrub    a file that no longer has its digest --> repaired from another host or pool, and reported
 //!   clean    an image that was dropped, and that no disk is a clone of --> removed
 //! ```
 //! Must never happen: a file in use is removed; an incomplete file has the name of an image.
@@ -14,6 +15,7 @@ mod clean;
 mod copy;
 mod disk;
 mod pull;
+mod scrub;
 
 use plasmavmc_store::Store;
 use std::collections::BTreeSet;
@@ -44,10 +46,11 @@ pub struct ImageManager {
     deps: Arc<ImageManagerDeps>,
     pub store: Store,
     transfers: Arc<copy::ImageTransfers>,
+    scrubs: Arc<scrub::ImageScrubs>,
     /// The images that this process downloads.
     pulling: watch::Sender<BTreeSet<ImageName>>,
     /// Held while an image gets its name in a pool and its record, and while dropped ones are removed: an image that is
-    /// pulled again must not be removed at the same time.
+    /// pulled again must not be removed at the same time. Also held while a file is repaired.
     publish_lock: Arc<Mutex<()>>,
     pub vm_locks: Arc<crate::locks::VmDiskLocks>,
     tasks: TaskTracker,
@@ -63,6 +66,8 @@ pub struct ImageManagerDeps {
     pub storage: StorageMonitor,
     pub qemu_img: PathBuf,
     pub catalogue: Catalogue,
+    /// The setting of the server with this name.
+    pub scrub_days: Option<u32>,
     /// For connections to other servers.
     pub tls: Arc<ClientConfig>,
     pub stop: CancellationToken,
@@ -74,12 +79,14 @@ impl ImageManager {
             store: Store::new(Arc::clone(&deps.kv), deps.cache.clone()),
             deps: Arc::new(deps),
             transfers: Arc::default(),
+            scrubs: Arc::default(),
             pulling: Default::default(),
             publish_lock: Arc::default(),
             vm_locks: Arc::default(),
             tasks: TaskTracker::new(),
         };
         images.tasks.spawn(task::boxed(images.clone().run_cleaner()));
+        images.tasks.spawn(task::boxed(images.clone().run_scrubber()));
         images
     }
 

@@ -343,7 +343,8 @@ impl ImageManager {
             Ok(record_pending_image(view, digest, running.id, wall_ms()))
         };
         running.commit::<PullError>(announce).await?;
-        let image = pull.image(failpoint::IMPORT.wrap(converted.publish()).await?, published);
+        let named = Box::pin(self.publish_or_repair(&pull.pool, converted));
+        let image = pull.image(failpoint::IMPORT.wrap(named).await?, published);
         // So that it does not depend on this host. If this fails, the first VM that needs it tries again, and says why.
         if self.deps.pools.ceph(&pull.pool).is_some() {
             let format = if image.iso {

@@ -1,6 +1,7 @@
 //! Asks the hosts of a VM's replicas for a scrub, and collects their results.
 
 use plasmavmc_api::ApiError;
+use plasmavmc_core::images::scrub::extend_outcome;
 use plasmavmc_core::snapshots::{self, VmDisks, scrub};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::VmId;
@@ -8,6 +9,13 @@ use plasmavmc_types::VmId;
 use super::{DiskJob, with_notes};
 
 pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
+    // Images come first, because a layer cannot be opened above an image with a damaged header.
+    let (mut findings, mut has_damaged_image) = (Vec::new(), false);
+    if let Some(spec) = job.with_view(|view| view.vm_record(vm).map(|record| record.spec().clone())) {
+        job.report_step("verifying the images", 0);
+        findings = job.disks.context.images.scrub_images_of(&spec).await;
+        has_damaged_image = job.disks.context.images.has_damaged_image(&spec);
+    }
     // Damage may be the reason why this fails, so the scrub goes on.
     let sealed = job.disks.checkpoint_for_scrub(vm).await;
     job.commit(|view| {
@@ -33,7 +41,7 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
         match job.backend().wait_for(news).await? {
             (Some(outcome), _) => {
                 return Ok(with_notes(
-                    &outcome?,
+                    &extend_outcome(outcome, &findings, has_damaged_image)?,
                     sealed
                         .err()
                         .map(|error| format!("recent writes were not checked: {error}")),

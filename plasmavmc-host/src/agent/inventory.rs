@@ -152,7 +152,7 @@ impl InventoryCollector {
         let mut ticker = tokio::time::interval(PROBE_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut looked: Option<Instant> = None;
-        let mut network_warnings = self.provisioner.networks.warnings();
+        let mut polled_warnings = self.polled_warnings();
         let mut remote = self.provisioner.storage.watch_remote();
         loop {
             let warnings = self.usage.borrow().warnings.clone();
@@ -170,9 +170,9 @@ impl InventoryCollector {
                     | Self::probe_shared_pools(&mut self.probes, &self.provisioner).await
                     | self.files.refresh(&self.provisioner.cache).await
                     || !has_links(&load.borrow()));
-            let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
+            let before = mem::replace(&mut polled_warnings, self.polled_warnings());
             let has_new_key = self.provisioner.networks.wireguard_key() != load.borrow().facts.wireguard_key;
-            let has_changed = has_changed || network_warnings != before || has_new_key;
+            let has_changed = has_changed || polled_warnings != before || has_new_key;
             let has_changed = has_changed | remote.borrow_and_update().has_changed();
             let has_changed = has_changed || self.ports.has_changed().unwrap_or(false);
             let is_time = looked.is_none_or(|looked| looked.elapsed() >= COLLECT_INTERVAL);
@@ -278,6 +278,11 @@ impl InventoryCollector {
         probes.check_if_due(boottime_ms(), read).await
     }
 
+    /// The warnings whose changes nothing announces.
+    fn polled_warnings(&self) -> Vec<String> {
+        [self.provisioner.networks.warnings(), self.provisioner.images.warnings()].concat()
+    }
+
     /// Collects all facts. The state of shared pools comes from the probes. `warnings` are further warnings for people.
     async fn collect(&mut self, warnings: &[String]) -> HostInfo {
         let present = self.scan_pools().await;
@@ -285,7 +290,7 @@ impl InventoryCollector {
         let problems = self.pools.problems.iter();
         all_warnings.extend(problems.map(|(pool, why)| format!("pool {pool} is unavailable: {why}")));
         all_warnings.extend(self.probes.warnings());
-        all_warnings.extend(self.provisioner.networks.warnings());
+        all_warnings.extend(self.polled_warnings());
         let mut ports = self.ports.borrow_and_update().clone();
         ports.report.blocked.truncate(MAX_LIST_LEN);
         all_warnings.extend(ports.warning);

@@ -401,6 +401,7 @@ async fn open_provisioner(
         storage: storage.clone(),
         qemu_img: config.qemu_img.clone().unwrap_or_else(|| "qemu-img".into()),
         catalogue,
+        scrub_days: config.scrub_days,
         tls: Arc::clone(&deps.tls),
         stop: stop.clone(),
     });

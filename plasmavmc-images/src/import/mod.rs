@@ -102,6 +102,11 @@ impl ConvertedImage {
         self.imported.digest
     }
 
+    /// Chooses another path in its pool to publish it at.
+    pub fn with_target(self, target: PathBuf) -> Self {
+        Self { target, ..self }
+    }
+
     /// Gives the image its name. If the pool has this image already, that one stays.
     pub async fn publish(self) -> Result<ImportedImage, ImportError> {
         let Self { partial, target, .. } = self;

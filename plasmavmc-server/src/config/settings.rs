@@ -89,7 +89,7 @@ pub struct ServerSettings {
     /// 100 disables throttling [default: 10]
     #[arg(long, value_name = "PERCENT")]
     pub backup_percent: Option<NonZeroU32>,
-    /// Days between scrubs of each replica on this host. 0: only on request [default: 30]
+    /// Days between scrubs of each replica and image on this host. 0: only on request [default: 30]
     #[arg(long, value_name = "DAYS")]
     pub scrub_days: Option<u32>,
     /// Additional host names that clients use for this server, such as a proxy or a name in your

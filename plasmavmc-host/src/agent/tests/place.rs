@@ -193,6 +193,7 @@ impl TestHost {
             storage: StorageMonitor::default(),
             qemu_img: "qemu-img".into(),
             catalogue: Catalogue::load(None).unwrap(),
+            scrub_days: config.scrub_days,
             tls: tls(),
             stop: self.stop.clone(),
         });

@@ -14,6 +14,7 @@ use plasmavmc_tests::lab::cluster::{
 };
 use plasmavmc_tests::snapshots::run_script;
 
+use super::replicas::with_a_witness;
 use super::{SOON, done};
 
 /// Hosts remove an image seconds after its last user has gone. If one cannot do it then, it tries again every 30 s.
@@ -46,6 +47,37 @@ fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
             until_left(&cluster, host, &BTreeSet::new()).await?;
         }
         Ok(())
+    });
+}
+
+/// `rot N` changes a byte of the image on the host hN, in a part that the guest does not use.
+const ROT_STEPS: &str = r"
+image() { ls ${POOLS[$1]}/image-*; }
+rot() { printf x | dd of=$(image $1) bs=1 seek=$(($(stat -c %s $(image $1)) - 100)) conv=notrunc,fsync; }
+echo base >base.raw; truncate -s 1M base.raw; plasmavmc image import base.raw
+plasmavmc vm create db --vcpus 1 --memory 64M --agent none --replicas 2 --prefer-host h1 --disk image=base,size=8M
+soon says '^replicas +protected' plasmavmc vm get db
+
+# Like QEMU, this script keeps the file open.
+cp $(image 1) good; exec 3<$(image 1)
+rot 1; says 'h1: image base in pool default was damaged and has been repaired' plasmavmc vm scrub db; cmp good - <&3
+soon says 'host h1: image base in pool default was damaged' plasmavmc cluster status
+
+rot 1; rot 2; refuses 'h1: image base in pool default is damaged and not repaired' plasmavmc vm scrub db
+soon says 'host h1: image base in pool default is damaged' plasmavmc cluster status
+plasmavmc image import base.raw; cmp good $(image 1)
+
+# The first pool of h1 has the damaged file, and the second one the only intact one.
+plasmavmc pool add extra --path $LAB/extra --host h1; soon plasmavmc image import base.raw --pool extra
+rot 1; says 'has been repaired' plasmavmc vm scrub db; cmp good $(image 1)
+";
+
+#[test]
+fn a_damaged_image_is_repaired_from_an_intact_file_or_reported() {
+    with_a_witness(async |cluster, _| {
+        let [first, second] = [0, 1].map(|host| cluster.local_pool(host));
+        let script = format!("POOLS=(- {first:?} {second:?}){ROT_STEPS}");
+        run_script(cluster, 0, &script).await.map(drop)
     });
 }
 
