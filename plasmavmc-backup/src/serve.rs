@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Zoned;
 use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
-use plasmavmc_types::{Repository, Retention};
+use plasmavmc_types::{Repository, Retention, VmId};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
     CheckOptions, ConfigOptions, Credentials, FileType, KeepOptions, KeyOptions, PruneOptions, ReadBackend,
@@ -130,11 +130,9 @@ fn handle_request(
         WorkerRequest::Delete { id } => opened
             .delete_snapshots(&[find_backup(&opened, &id)?.0.id])
             .map_err(from_rustic)?,
-        WorkerRequest::Expire { vm, plan, keep } => {
-            let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
-            snapshots
-                .retain(|snapshot| parse_backup(snapshot).is_some_and(|it| it.vm == vm && it.plan == plan.as_str()));
-            let old: Vec<_> = expired_backups(snapshots, keep)?
+        WorkerRequest::Expire { ids, plan, keep } => {
+            let snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+            let old: Vec<_> = expired_backups_of(snapshots, &ids, plan.as_str(), keep)?
                 .iter()
                 .map(|snapshot| snapshot.id)
                 .collect();
@@ -185,19 +183,35 @@ pub fn expired_backups(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<
             groups.entry((backup.vm, backup.plan)).or_default().push(snapshot);
         }
     }
+    let mut expired = Vec::new();
+    for snapshots in groups.into_values() {
+        expired.extend(apply_retention(snapshots, keep)?);
+    }
+    Ok(expired)
+}
+
+/// The same for one plan and one VM, whose backups under all of its ids count together.
+fn expired_backups_of(
+    mut snapshots: Vec<SnapshotFile>,
+    ids: &[VmId],
+    plan: &str,
+    keep: Retention,
+) -> Result<Vec<SnapshotFile>, BackupError> {
+    snapshots.retain(|snapshot| parse_backup(snapshot).is_some_and(|it| ids.contains(&it.vm) && it.plan == plan));
+    apply_retention(snapshots, keep)
+}
+
+/// Returns the backups that are not to be kept.
+fn apply_retention(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
     let count = |count: u32| Some(i32::try_from(count).unwrap_or(i32::MAX));
     let mut options = KeepOptions::default();
     // Whatever is asked, the newest one stays.
     (options.keep_last, options.keep_daily) = (count(keep.last.max(1)), count(keep.daily));
     (options.keep_weekly, options.keep_monthly) = (count(keep.weekly), count(keep.monthly));
     options.keep_yearly = count(keep.yearly);
-    let mut expired = Vec::new();
-    for snapshots in groups.into_values() {
-        let judged = options.apply(snapshots, &Zoned::now()).map_err(from_rustic)?;
-        let unwanted = judged.into_iter().filter(|judged| !judged.keep);
-        expired.extend(unwanted.map(|judged| judged.snapshot));
-    }
-    Ok(expired)
+    let judged = options.apply(snapshots, &Zoned::now()).map_err(from_rustic)?;
+    let unwanted = judged.into_iter().filter(|judged| !judged.keep);
+    Ok(unwanted.map(|judged| judged.snapshot).collect())
 }
 
 /// Needs no exclusive lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
@@ -205,4 +219,30 @@ pub fn prune_repository(opened: &OpenRepository) -> Result<(), BackupError> {
     let options = PruneOptions::default();
     let plan = opened.prune_plan(&options).map_err(from_rustic)?;
     opened.prune(&options, plan).map_err(from_rustic)
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use jiff::tz::TimeZone;
+
+    use super::*;
+
+    #[test]
+    fn the_backups_of_a_vm_expire_together_whatever_id_it_had() {
+        let id = |number: u32| -> VmId { format!("{number:08}-0000-4000-8000-000000000001").parse().unwrap() };
+        let backup = |(second, vm, plan): (i64, u32, &str)| {
+            let mut snapshot = SnapshotFile {
+                time: Timestamp::from_second(second).unwrap().to_zoned(TimeZone::UTC),
+                ..SnapshotFile::default()
+            };
+            snapshot.tags.add(format!("vm={}", id(vm)));
+            snapshot.tags.add(format!("plan={plan}"));
+            snapshot
+        };
+        let all = [(1, 9, "daily"), (2, 1, "other"), (3, 1, "daily"), (4, 2, "daily")].map(backup);
+        let expired = expired_backups_of(all.to_vec(), &[id(1), id(2)], "daily", Retention::default()).unwrap();
+        let seconds: Vec<i64> = expired.iter().map(|it| it.time.timestamp().as_second()).collect();
+        assert_eq!(seconds, [3]);
+    }
 }

@@ -55,7 +55,8 @@ pub enum WorkerRequest {
     },
     /// Deletes the backups of a VM that a plan has made and no longer keeps.
     Expire {
-        vm: VmId,
+        /// All ids that the VM has had.
+        ids: Vec<VmId>,
         plan: ShortName,
         keep: Retention,
     },

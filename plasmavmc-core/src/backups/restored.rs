@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey, LabelValue,
-    LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName,
-    ReadyCondition, RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec,
-    VmSpecFields, VmStatus, VmStatusFields,
+    AgentPolicy, AttemptId, BackupState, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey,
+    LabelValue, LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement,
+    PoolName, ReadyCondition, RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber,
+    VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -363,6 +363,14 @@ pub fn current_vm_id(view: &ClusterView, saved: VmId) -> VmId {
     newest.map_or(saved, |(id, _)| *id)
 }
 
+/// The ids under which the backups of a VM were made. An id that now stands for another VM is left out.
+pub fn ids_in_backups(view: &ClusterView, vm: VmId) -> Vec<VmId> {
+    let mut ids = snapshots::restore_points(view, vm).former_ids;
+    ids.retain(|id| current_vm_id(view, *id) == vm && view.vm_record(*id).is_none_or(VmRecord::is_deleted));
+    ids.push(vm);
+    ids
+}
+
 /// A VM that a restore replaces with one that has a new id, because its host is dead or still deletes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplacedVm {
@@ -370,16 +378,33 @@ pub struct ReplacedVm {
     /// Its settings, unless it is deleted.
     spec: Option<VmSpec>,
     former_ids: Vec<VmId>,
+    backups: BTreeMap<ShortName, BackupState>,
 }
 
 impl ReplacedVm {
     pub fn from_view(view: &ClusterView, id: VmId) -> Self {
         let record = view.vm_record(id).filter(|record| !record.is_deleted());
+        let points = snapshots::restore_points(view, id);
         Self {
             id,
             spec: record.map(|record| record.spec().clone()),
-            former_ids: snapshots::restore_points(view, id).former_ids,
+            former_ids: points.former_ids,
+            backups: points.backups,
         }
+    }
+
+    /// What its successor knows about its backups.
+    fn inherited_backups(&self, view: &ClusterView) -> BTreeMap<ShortName, BackupState> {
+        let mut states = self.backups.clone();
+        states.retain(|target, _| view.backup_targets.contains_key(target));
+        for state in states.values_mut() {
+            state.failure = None;
+            // The new disks do not have the seal of that backup, so the next one has to read everything.
+            if let Some(last) = &mut state.last {
+                last.volumes.clear();
+            }
+        }
+        states
     }
 
     /// Its current settings, as after any other restore. Only the disks are those of the backup, followed by newer ones,
@@ -476,6 +501,7 @@ pub fn create_restored_vm(
     if let Some(old) = predecessor {
         let forgotten = (old.former_ids.len() + 1).saturating_sub(MAX_FORMER_IDS);
         points.former_ids = old.former_ids.iter().copied().chain([old.id]).skip(forgotten).collect();
+        points.backups = old.inherited_backups(view);
         write = old.redirect_references(view, vm, write)?;
     }
     let write = write

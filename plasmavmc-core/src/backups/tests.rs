@@ -50,9 +50,8 @@ fn failed(at_ms: u64) -> Option<BackupFailure> {
     Some(BackupFailure { at_ms, text })
 }
 
-fn planned() -> Cluster {
-    let mut cluster = with_disk(with_disk(Cluster::with_hosts(2), 1, 1), 2, 1);
-    let target = BackupTarget {
+pub fn target() -> BackupTarget {
+    BackupTarget {
         repository: Repository {
             url: "/mnt".to_owned(),
             key: String::new(),
@@ -63,8 +62,12 @@ fn planned() -> Cluster {
         pruned_at_ms: TODAY_MS,
         checked_at_ms: Some(TODAY_MS),
         problem: String::new(),
-    };
-    cluster.view.put(Entry::BackupTarget(name("nas"), target), 1);
+    }
+}
+
+fn planned() -> Cluster {
+    let mut cluster = with_disk(with_disk(Cluster::with_hosts(2), 1, 1), 2, 1);
+    cluster.view.put(Entry::BackupTarget(name("nas"), target()), 1);
     cluster.view.put(Entry::BackupPlan(name("nightly"), plan()), 1);
     cluster
 }

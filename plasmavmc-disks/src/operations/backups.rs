@@ -134,7 +134,8 @@ async fn expire_backups(job: &DiskJob, vm: VmId, target: &ShortName, plan: Optio
         let plan = plan.filter(|_| !backups::live_restore::postpones_expiry(view, target));
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view.backup_plans.get(&plan)?.value.keep;
-        (!target.is_append_only).then(|| (target.repository.clone(), Ask::Expire { vm, plan, keep }))
+        let ids = backups::restored::ids_in_backups(view, vm);
+        (!target.is_append_only).then(|| (target.repository.clone(), Ask::Expire { ids, plan, keep }))
     });
     let Some((repository, request)) = expiry else {
         return Ok(());

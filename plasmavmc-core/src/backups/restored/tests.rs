@@ -163,6 +163,16 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
     let mut plan = crate::backups::tests::plan();
     plan.vm_ids.insert("web".parse().unwrap(), vm_id(1));
     view.put(Entry::BackupPlan(name("nightly"), plan), 1);
+    view.put(Entry::BackupTarget(name("nas"), crate::backups::tests::target()), 1);
+    let last = plasmavmc_types::LastBackup {
+        id: "newest".to_owned(),
+        created_at_ms: 1,
+        job: operation_id(1),
+        volumes: [("root".to_owned(), disk("root").own_volume().unwrap())].into(),
+    };
+    let mut points = RestorePoints::default();
+    points.backups.entry(name("nas")).or_default().last = Some(last);
+    view.put(Entry::Snapshots(vm_id(1), points), 1);
     for (old, new) in [(1, 8), (8, 9)] {
         let spec = VmSpec::new(VmSpecFields::new(format!("heir{new}").parse().unwrap(), 1, 64)).unwrap();
         let record = VmRecord::from_fields(plasmavmc_types::VmRecordFields {
@@ -194,6 +204,13 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
         [1, 8, 9, 2].map(|vm| current_vm_id(&view, vm_id(vm))),
         [9, 9, 9, 2].map(vm_id)
     );
+    let mut states = snapshots::restore_points(&view, vm_id(9)).backups;
+    let last = states.remove(&name("nas")).unwrap().last.unwrap();
+    assert!(last.id == "newest" && last.volumes.is_empty(), "{last:?}");
+    // The backups of a VM that exists are its own.
+    assert_eq!(ids_in_backups(&view, vm_id(9)), [vm_id(9)]);
+    view.vms.retain(|id, _| *id == vm_id(9));
+    assert_eq!(ids_in_backups(&view, vm_id(9)), [1, 8, 9].map(vm_id));
 }
 
 #[test]
