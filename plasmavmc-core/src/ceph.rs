@@ -12,10 +12,14 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{AttemptId, HostId, PoolName, VmId};
 
+use crate::disk_space::{FilesystemSpace, check_replica_space};
 use crate::stored::{CephClient, Entry, Key, RemoteStorage};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::visible::is_off;
+
+/// A read of data that a clone does not have asks each of its ancestors in turn.
+pub const MAX_ANCESTORS: usize = 8;
 
 /// The VM has moved, or has been started again, since this host decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -115,6 +119,17 @@ pub fn abandoned_clients(view: &ClusterView, vm: VmId) -> Vec<CephClient> {
         view.host_record(client.host).is_none() && (client.is_fenced || !view.vms.contains_key(&vm))
     };
     clients(view, vm).iter().filter(is_abandoned).cloned().collect()
+}
+
+/// Whether a new clone gets its own copy of the data. A long chain is better than a full pool, which pauses all VMs.
+/// `space` is `None` if Ceph does not tell it.
+pub fn should_flatten(ancestors: usize, size_bytes: u64, space: Option<FilesystemSpace>) -> bool {
+    ancestors > MAX_ANCESTORS && space.is_some_and(|space| check_replica_space(space, size_bytes).is_none())
+}
+
+/// Whether that copy goes on. Others write to the pool too, so it stops before VMs would have to wait.
+pub fn may_keep_flattening(space: Option<FilesystemSpace>) -> bool {
+    space.is_some_and(|space| space.headroom_bytes() > 0)
 }
 
 #[cfg(test)]

@@ -60,3 +60,29 @@ fn a_writer_that_registers_after_a_failover_is_refused() {
     assert!(!commit(&mut cluster, late));
     assert_eq!(registration(&cluster, 1), Err(NotOwner));
 }
+
+#[test]
+fn a_clone_is_flattened_if_its_chain_is_long_and_its_data_fits() {
+    let space = |free_gb: u64| {
+        Some(FilesystemSpace {
+            total_bytes: 100 << 30,
+            free_bytes: free_gb << 30,
+        })
+    };
+    for (ancestors, space, expected) in [
+        (MAX_ANCESTORS, space(90), false),
+        (MAX_ANCESTORS + 1, space(90), true),
+        (MAX_ANCESTORS + 1, space(10), false),
+        (MAX_ANCESTORS + 1, None, false),
+    ] {
+        assert_eq!(
+            should_flatten(ancestors, 10 << 30, space),
+            expected,
+            "{ancestors} {space:?}"
+        );
+    }
+    assert_eq!(
+        [space(2), space(1), None].map(may_keep_flattening),
+        [true, false, false]
+    );
+}

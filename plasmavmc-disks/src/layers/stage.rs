@@ -111,7 +111,7 @@ impl DiskManager {
         job: OperationId,
         snapshot: &Snapshot,
     ) -> Result<Vec<String>, DisksError> {
-        let _lock = self.context.vm_locks.lock(vm).await;
+        let lock = self.context.vm_locks.lock(vm).await;
         let spec = self.spec(vm)?;
         let place = self.vm_paths(vm, &spec).await?;
         let (parts, newer): (Vec<&Disk>, Vec<&Disk>) =
@@ -125,7 +125,17 @@ impl DiskManager {
             Some(state) => self.stage_firmware(vm, &spec, snapshots::tag(job), state).await?,
             None => missing.extend(spec.has_firmware_state().then(|| "the UEFI and TPM state".to_owned())),
         }
-        Ok(missing)
+        drop(lock);
+        self.flatten_staged(vm, &spec, job).await.map(|()| missing)
+    }
+
+    /// It may copy whole disks, so the caller must not hold the VM's lock: a restart after a crash would wait for it.
+    async fn flatten_staged(&self, vm: VmId, spec: &VmSpec, job: OperationId) -> Result<(), DisksError> {
+        for pool in spec.own_pools() {
+            let driver = self.context.drivers().for_pool(&pool)?;
+            driver.flatten_staged(vm, &snapshots::tag(job)).await?;
+        }
+        Ok(())
     }
 
     /// The pools in which this host finds the volumes that a job has replaced.
@@ -147,7 +157,7 @@ impl DiskManager {
 
     /// Prepares the files that the last restore or revert has replaced.
     pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: &ReplacedDisks) -> Result<(), DisksError> {
-        let _lock = self.context.vm_locks.lock(vm).await;
+        let lock = self.context.vm_locks.lock(vm).await;
         let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let spec = spec?;
         self.vm_paths(vm, &spec).await?;
@@ -177,7 +187,8 @@ impl DiskManager {
         {
             firmware.stage(&tag, state).await?;
         }
-        Ok(())
+        drop(lock);
+        self.flatten_staged(vm, &spec, job).await
     }
 
     /// Renames the files of a committed replacement into place, if the VM has one and is placed here.

@@ -127,6 +127,10 @@ pub trait PoolDriver: std::fmt::Debug + Send + Sync {
     async fn has_replaced(&self, vm: VmId, tag: &str) -> Result<bool>;
     /// Stages those volumes for another job.
     async fn stage_replaced(&self, vm: VmId, replaced_by: &str, tag: &str) -> Result<()>;
+    /// Makes what a job has staged independent of a long chain of clones. Directories merge their layers instead.
+    async fn flatten_staged(&self, _vm: VmId, _tag: &str) -> Result<()> {
+        Ok(())
+    }
     /// Puts what a job has staged in place, and keeps what it replaces.
     async fn replace(&self, vm: VmId, tag: &str) -> Result<()>;
     /// What may be removed once its job no longer needs it, with the tag of that job.

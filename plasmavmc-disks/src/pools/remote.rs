@@ -276,13 +276,13 @@ async fn step<T>(work: impl Future<Output = Result<T, CephError>>) -> Result<T, 
 
 async fn usage(ceph: &Ceph) -> Result<RemoteStatus, CephError> {
     const MAX_HEALTH_BYTES: usize = 250;
-    let (bytes, mut health) = tokio::try_join!(ceph.stored_and_free_bytes(), ceph.health())?;
+    let (space, mut health) = tokio::try_join!(ceph.space(), ceph.health())?;
     // Also by a quota of objects, or by one full OSD.
     let is_full = health.contains("full") && ceph.is_full().await?;
     health.truncate(health.floor_char_boundary(MAX_HEALTH_BYTES));
-    let space = bytes.map(|(stored_bytes, free_bytes)| FilesystemSpace {
-        total_bytes: stored_bytes.saturating_add(free_bytes),
-        free_bytes: if is_full { 0 } else { free_bytes },
+    let space = space.map(|space| FilesystemSpace {
+        free_bytes: if is_full { 0 } else { space.free_bytes },
+        ..space
     });
     let health = (!health.starts_with("HEALTH_OK")).then_some(health);
     Ok(RemoteStatus::Ceph { space, health })

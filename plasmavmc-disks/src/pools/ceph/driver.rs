@@ -9,13 +9,15 @@
 //!   plasmavmc.VM           an object with the firmware state
 //! ```
 //! A revert makes a clone instead of a rollback. That takes no time, and a host that has lost the VM cannot destroy
-//! anything by finishing it late.
+//! anything by finishing it late. A clone with too many ancestors is flattened before it replaces the volume, while
+//! nobody has it open.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use crate::content::{DiskReader, DiskTools, DiskWriter};
 use crate::pools::ceph::{Ceph, CephError};
+use plasmavmc_core::ceph::{MAX_ANCESTORS, should_flatten};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::DiskContent;
@@ -327,6 +329,19 @@ impl PoolDriver for CephDriver {
             self.ceph
                 .clone_snapshot(&snapshot, &format!("{volume}{NEXT_INFIX}{tag}"))
                 .await?;
+        }
+        Ok(())
+    }
+
+    async fn flatten_staged(&self, vm: VmId, tag: &str) -> Result<()> {
+        for volume in self.volumes_with(vm, NEXT_INFIX, tag).await? {
+            let image = format!("{volume}{NEXT_INFIX}{tag}");
+            let ancestors = self.ceph.count_ancestors(&image, MAX_ANCESTORS + 1).await?;
+            let size_bytes = self.size_bytes("disk", Path::new(&image)).await?;
+            let space = self.ceph.space().await?;
+            if should_flatten(ancestors, size_bytes, space) {
+                self.ceph.flatten(&image).await?;
+            }
         }
         Ok(())
     }

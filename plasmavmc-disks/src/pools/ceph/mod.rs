@@ -10,6 +10,8 @@ use std::ops::Range;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use plasmavmc_core::ceph::may_keep_flattening;
+use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::argv::CephAccess;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
@@ -32,6 +34,7 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 const USAGE_RETRIES: usize = 8;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// With fast-diff, a backup need not ask for each object whether it has changed.
 const IMAGE_FEATURES: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
 /// Enough for a blocklist of 50,000 clients.
@@ -137,8 +140,11 @@ impl Ceph {
         input: Stdio,
         output_limit: AnswerLimit,
     ) -> Result<Vec<u8>, CephError> {
-        let is_bulk =
-            program == "rbd" && matches!(arguments, ["rm" | "resize" | "diff" | "du", ..] | ["snap", "purge", ..]);
+        let is_bulk = program == "rbd"
+            && matches!(
+                arguments,
+                ["rm" | "resize" | "diff" | "du" | "flatten", ..] | ["snap", "purge", ..]
+            );
         // The others fence clients, and decide whether the pool is offered.
         let mut command = tool.urgent(!is_bulk).with_ceph(Some(&self.0)).command().await?;
         command
@@ -302,6 +308,45 @@ impl Ceph {
         self.rbd(&["clone", parent, &format!("{}/{image}", self.0.pool)]).await
     }
 
+    /// Counts the parent of an image, the parent of that one, and so on, up to `limit`.
+    pub async fn count_ancestors(&self, image: &str, limit: usize) -> Result<usize, CephError> {
+        let mut info: Value = self.query("rbd", &["info", image]).await?;
+        for count in 0..limit {
+            // A parent in the trash has no name.
+            let Some(id) = info["parent"]["id"].as_str().map(|id| format!("--image-id={id}")) else {
+                return Ok(count);
+            };
+            info = self.query("rbd", &["info", id.as_str()]).await?;
+        }
+        Ok(limit)
+    }
+
+    /// Copies the data of its ancestors into a clone, which then has none. It stops early if the pool runs short of
+    /// space. The clone then keeps its ancestors, and has the same content.
+    pub async fn flatten(&self, image: &str) -> Result<(), CephError> {
+        let arguments = ["flatten", image, "--no-progress"];
+        tokio::select! {
+            flattened = self.rbd(&arguments) => return flattened,
+            short = self.wait_until_short_of_space() => short?,
+        }
+        tracing::warn!(image, pool = %self.0.pool, "stopped flattening a clone, because its pool may get full");
+        // The program was killed. Until Ceph has noticed that, QEMU would wait for its lock.
+        let deadline = Instant::now() + WATCH_TIMEOUT;
+        while Instant::now() < deadline && !self.watchers(image).await?.is_empty() {
+            sleep(SPACE_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn wait_until_short_of_space(&self) -> Result<(), CephError> {
+        loop {
+            sleep(SPACE_POLL_INTERVAL).await;
+            if !may_keep_flattening(self.space().await?) {
+                return Ok(());
+            }
+        }
+    }
+
     pub async fn grow(&self, image: &str, size_bytes: u64) -> Result<(), CephError> {
         self.rbd(&["resize", image, "--size", &format!("{size_bytes}B"), "--no-progress"])
             .await
@@ -397,18 +442,19 @@ impl Ceph {
             .collect())
     }
 
-    /// The bytes that the pool holds, and that it can still take. `None`: Ceph has no manager that could tell.
-    pub async fn stored_and_free_bytes(&self) -> Result<Option<(u64, u64)>, CephError> {
+    /// The size of the pool, and what it can still take. `None`: Ceph has no manager that could tell.
+    pub async fn space(&self) -> Result<Option<FilesystemSpace>, CephError> {
         let usage: Value = self.query("ceph", &["df", "detail"]).await?;
         let mut pools = usage["pools"].as_array().into_iter().flatten();
         Ok(pools.find(|pool| pool["name"] == self.0.pool).and_then(|pool| {
             let number = |name: &str| pool["stats"][name].as_u64();
             let (stored, free) = (number("stored")?, number("max_avail")?);
             let quota = number("quota_bytes").filter(|quota| *quota > 0);
-            Some((
-                stored,
-                quota.map_or(free, |quota| free.min(quota.saturating_sub(stored))),
-            ))
+            let free_bytes = quota.map_or(free, |quota| free.min(quota.saturating_sub(stored)));
+            Some(FilesystemSpace {
+                total_bytes: stored.saturating_add(free_bytes),
+                free_bytes,
+            })
         }))
     }
 

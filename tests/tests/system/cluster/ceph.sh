@@ -101,6 +101,7 @@ images_and_space() {
 }
 
 snapshots_and_backups() {
+    data_info() { rbd info vms/$(rbd ls vms | grep -x 'db-data\.[0-9a-f-]*'); }
     add_ceph_pool fast; plasmavmc backup target add nas $LAB/nas
     create db --disk name=data,pool=fast,size=128M --disk name=logs,pool=default,size=8M
     guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=64 count=64 conv=fsync'
@@ -110,7 +111,14 @@ snapshots_and_backups() {
     plasmavmc vm snapshot revert db one; has one
     put three; plasmavmc vm snapshot revert db undo; has two
     says '^fast +db-data' plasmavmc volume list
-    plasmavmc vm stop db --force; plasmavmc vm snapshot create db off; plasmavmc vm start db
+    plasmavmc vm stop db --force
+    # The disk has one ancestor, and each revert adds one.
+    for ancestors in {2..9}; do
+        says parent: data_info
+        plasmavmc vm snapshot create db link$ancestors; plasmavmc vm snapshot revert db link$ancestors --discard-undo
+    done
+    local info; info=$(data_info); [[ $info != *parent:* ]]
+    plasmavmc vm snapshot create db off; plasmavmc vm start db; has two
     soon put four; plasmavmc backup restore db --live --discard-undo; has two
     plasmavmc backup test db
 
