@@ -407,6 +407,12 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
             ..Event::new("pool.locks", decision.text.clone())
         });
     }
+    if decision.kind == crate::values::LEFTOVER_DECISION_KIND {
+        return Some(Event {
+            host: decision.host,
+            ..Event::new("pool.leftover", decision.text.clone())
+        });
+    }
     if decision.kind == crate::firmware::DECISION_KIND {
         let vm = decision.vm?;
         let text = format!("VM {}: {}", view.vm_name(vm), decision.text);

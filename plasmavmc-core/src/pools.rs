@@ -6,13 +6,14 @@ use core::net::{IpAddr, SocketAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use plasmavmc_types::{DiskLocation, HostId, HostInfo, PoolName, VmRecord, is_plain_name, parse_nfs_export};
+use plasmavmc_types::{Decision, DiskLocation, HostId, HostInfo, PoolName, VmRecord, is_plain_name, parse_nfs_export};
 
 use crate::admission::AdmissionError;
 use crate::code::Code;
 use crate::stored::{CephSource, Entry, Key, PoolRecord, RemoteStorage};
 use crate::transaction::Transaction;
 pub use crate::values::DEFAULT_POOL;
+use crate::values::LEFTOVER_DECISION_KIND;
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 
@@ -350,6 +351,19 @@ pub fn is_caretaker(view: &ClusterView, pool: &PoolName, host: HostId) -> bool {
         view.open_session_epoch(**id).is_some() && heartbeat.is_some_and(|it| it.value.facts.pools.contains(pool))
     };
     view.hosts.keys().find(offers) == Some(&host)
+}
+
+/// Tells users about something that this host has failed to remove from a pool. `text` continues a sentence that
+/// begins with the host, and says what to do.
+pub fn leftover_decision(view: &ClusterView, host: HostId, text: &str, at_ms: u64) -> Decision {
+    Decision {
+        at_ms,
+        kind: LEFTOVER_DECISION_KIND.to_owned(),
+        vm: None,
+        host: Some(host),
+        text: format!("host {} {text}", view.host_name(host)),
+        evidence: Vec::new(),
+    }
 }
 
 /// Whether this host has to copy the images out of a pool before the pool is removed.

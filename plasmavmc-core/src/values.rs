@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 pub const DEFAULT_POOL: &str = "default";
 /// The kind of a decision that says what a VM waits for.
 pub const WAIT_DECISION_KIND: &str = "wait";
+/// The kind of a decision that says what a host could not remove from a pool.
+pub(crate) const LEFTOVER_DECISION_KIND: &str = "leftover";
 
 /// The id of a value that exists once in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,13 +9,16 @@ use std::sync::Arc;
 use crate::pools::ceph::CephError;
 use parking_lot::Mutex;
 use plasmavmc_core::ceph::NotOwner;
+use plasmavmc_core::pools::leftover_decision;
 use plasmavmc_core::snapshots;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, Machine};
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_store::{Cache, Store, StoreError};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Cache, Store, StoreError, Transaction};
 use plasmavmc_types::{DiskFormat, DiskLocation, HostId, VmId, VmSpec, Volume};
 
 use crate::files::HostFilePolicy;
@@ -102,6 +105,19 @@ impl DiskContext {
         Drivers {
             pools: Arc::clone(&self.pools),
             qemu_img: self.qemu_img.clone(),
+        }
+    }
+
+    /// Makes an event of something that this host has failed to remove from a pool: see [`leftover_decision`].
+    pub async fn report_leftover(&self, text: &str) {
+        let decide = |view: &ClusterView| {
+            let decision = leftover_decision(view, self.host, text, wall_ms());
+            Transaction::new().with_decision(decision)
+        };
+        let stored: Result<(), StoreError> = self.store.change(|view, _| Ok((Some(decide(view)), ()))).await;
+        match stored {
+            Ok(()) => tracing::warn!("this host {text}"),
+            Err(error) => tracing::warn!(%error, "this host {text}. No event says so"),
         }
     }
 

@@ -229,6 +229,17 @@ fn hosts_join_change_and_report_for_duty() {
 }
 
 #[test]
+fn what_a_host_has_left_in_a_pool_is_told() {
+    let view = cluster().view;
+    let left = crate::pools::leftover_decision(&view, host_id(1), "could not release pool nas", NOW_MS);
+    check(
+        &view,
+        Changed::Decision(&DecisionId { at_ms: 1, salt: 0 }, None, Some(&left)),
+        Some(("pool.leftover", "host h1 could not release pool nas")),
+    );
+}
+
+#[test]
 fn only_waiting_is_told_of_what_is_decided() {
     let view = cluster().view;
     let decision = |kind: &str| Decision {

@@ -82,8 +82,9 @@ impl RemoteConnection {
         self.pool = pool;
     }
 
-    /// Releases the storage of a pool that was removed, as far as it answers. If the mark stays, the next owner is told.
-    pub async fn close(self) {
+    /// Releases the storage of a pool that was removed, as far as it answers. An error says what to do about the
+    /// mark, and continues a sentence that begins with the host.
+    pub async fn close(self) -> Result<(), String> {
         self.checks.abort();
         let _ = self.checks.await;
         // The reports of this host wait for this, so only storage that has been answering gets the usual time.
@@ -95,9 +96,8 @@ impl RemoteConnection {
             .remote
             .send_modify(|all| drop(all.remove(&self.pool.directory)));
         let released = timeout(2 * limit, self.pool.release(limit)).await;
-        if let Err(error) = released.unwrap_or(Err(io::ErrorKind::TimedOut.into())) {
-            tracing::warn!(pool = %self.pool.name, %error, "the storage of a removed pool was not released");
-        }
+        let released = released.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
+        released.map_err(|error| self.pool.describe_failed_release(&error))
     }
 }
 
@@ -106,7 +106,25 @@ impl RemotePool {
         format!("pool {} ({})", self.name, self.claim)
     }
 
-    fn check_owner(&self, found: &[u8], remedy: &str) -> io::Result<()> {
+    /// How a person removes the mark.
+    fn remedy(&self) -> String {
+        match &self.storage {
+            RemoteStorage::Nfs(_) => {
+                format!("delete the file {METADATA_DIR}/{OWNER_KEY} in its directory plasmavmc-pool")
+            }
+            RemoteStorage::Ceph(source) => format!("run `rados -p {} rm {OWNER_OBJECT}`", source.pool),
+        }
+    }
+
+    fn describe_failed_release(&self, error: &io::Error) -> String {
+        let (name, storage, why, remedy) = (&self.name, &self.storage, error_chain(error), self.remedy());
+        format!(
+            "could not release the removed pool {name} ({why}). Unless another host did, {storage} is still marked \
+             as used by this cluster. If you cannot add it as a pool again, {remedy}"
+        )
+    }
+
+    fn check_owner(&self, found: &[u8]) -> io::Result<()> {
         if found == self.owner().as_bytes() {
             return Ok(());
         }
@@ -115,7 +133,7 @@ impl RemotePool {
             .filter(|it| !it.is_control())
             .take(150)
             .collect();
-        let storage = &self.storage;
+        let (storage, remedy) = (&self.storage, self.remedy());
         Err(io::Error::other(format!(
             "{storage} belongs to another cluster, as its {found}. If that cluster no longer uses it, {remedy}"
         )))
@@ -183,10 +201,28 @@ impl RemotePool {
                 "cannot write to {export} ({error}): export it with rw and no_root_squash"
             ))
         })?;
-        self.check_owner(
-            &found,
-            &format!("delete the file {METADATA_DIR}/{OWNER_KEY} in its directory plasmavmc-pool"),
-        )
+        self.check_owner(&found)
+    }
+
+    /// Removes our mark from an export. Other hosts do the same at the same time.
+    fn unmark_export(&self) -> io::Result<()> {
+        // Without this directory, the export is not mounted, and a missing mark proves nothing.
+        pool_fs::read_dir(&self.directory).map(drop)?;
+        let removed = match pool_fs::read(self.owner_file()) {
+            Ok(found) if found == self.owner().as_bytes() => pool_fs::remove_file(self.owner_file()),
+            other => other.map(drop),
+        };
+        match removed {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle
+                ) =>
+            {
+                Ok(())
+            }
+            removed => removed,
+        }
     }
 
     async fn release(&self, limit: Duration) -> io::Result<()> {
@@ -194,12 +230,7 @@ impl RemotePool {
         match &self.storage {
             RemoteStorage::Nfs(_) => {
                 blocking_io(move || {
-                    let is_ours = pool_fs::read(pool.owner_file()).is_ok_and(|found| found == owner);
-                    let released = if is_ours {
-                        pool_fs::remove_file(pool.owner_file())
-                    } else {
-                        Ok(())
-                    };
+                    let released = pool.unmark_export();
                     nfs::unmount(pool.directory.parent().unwrap_or(&pool.directory)).and(released)
                 })
                 .await
@@ -240,7 +271,7 @@ impl CephChecks {
         });
         timeout(STEP_TIMEOUT, written).await??;
         let owner = self.connect(&ceph, pool).await.map_err(io::Error::other)?;
-        pool.check_owner(&owner, &format!("run `rados -p {} rm {OWNER_OBJECT}`", source.pool))?;
+        pool.check_owner(&owner)?;
         match &self.usage {
             Some((at, status)) if at.elapsed() < USAGE_INTERVAL => Ok(status.clone()),
             _ => {
@@ -293,6 +324,29 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_mark_that_cannot_be_removed_is_an_error_with_the_remedy() {
+        let root = tempfile::tempdir().unwrap();
+        let point = root.path().join("nas");
+        fs::create_dir(&point).unwrap();
+        let pool = RemotePool {
+            name: PoolName::new("nas").unwrap(),
+            storage: RemoteStorage::Nfs("nas:/vms".to_owned()),
+            directory: point.join("plasmavmc-pool"),
+            claim: "ours".to_owned(),
+        };
+        // The export is not mounted.
+        let text = pool.describe_failed_release(&pool.release(STEP_TIMEOUT).await.unwrap_err());
+        assert!(text.contains("delete the file .plasmavmc/owner"), "{text}");
+
+        fs::create_dir_all(&pool.directory).unwrap();
+        pool.claim_export("nas:/vms").unwrap();
+        for _ in 0..2 {
+            pool.unmark_export().unwrap();
+            assert!(!pool.owner_file().exists());
+        }
+    }
 
     #[test]
     fn a_link_in_place_of_the_owner_of_an_export_is_refused() {

@@ -86,7 +86,12 @@ impl ClusterPools {
         self.follow_connections(&self.accepted.clone(), storage).await;
     }
 
-    async fn follow_connections(&mut self, desired: &BTreeMap<PoolName, PoolRecord>, storage: &StorageMonitor) {
+    /// Returns what users must know about storage that was not released.
+    async fn follow_connections(
+        &mut self,
+        desired: &BTreeMap<PoolName, PoolRecord>,
+        storage: &StorageMonitor,
+    ) -> Vec<String> {
         let remote = |(name, pool): (&PoolName, &PoolRecord)| {
             Some(RemotePool {
                 name: name.clone(),
@@ -109,11 +114,18 @@ impl ClusterPools {
             .connections
             .extract_if(.., |_, it| !desired.contains(&it.pool))
             .collect();
-        join_all(removed.into_iter().map(|(_, connection)| connection.close())).await;
+        let (names, closing): (Vec<_>, Vec<_>) = removed.into_iter().map(|(name, it)| (name, it.close())).unzip();
+        let closed = join_all(closing).await;
         for pool in desired {
             let entry = self.connections.entry(pool.name.clone());
             entry.or_insert_with(|| RemoteConnection::open(pool, storage));
         }
+        // A pool that was never accepted could not be reached or marked, and the attempt to add it has said so.
+        let accepted = names
+            .iter()
+            .zip(closed)
+            .filter(|(name, _)| self.accepted.contains_key(*name));
+        accepted.filter_map(|(_, released)| released.err()).collect()
     }
 
     /// Adds and removes pools as the store says. Returns whether anything has changed.
@@ -129,7 +141,9 @@ impl ClusterPools {
             })
             .unwrap_or_else(|| self.accepted.clone());
         desired.retain(|name, _| !self.configured.contains_key(name));
-        self.follow_connections(&desired, &provisioner.storage).await;
+        for text in self.follow_connections(&desired, &provisioner.storage).await {
+            provisioner.report_leftover(&text).await;
+        }
         // A host reports a pool only when it knows whether it can use it.
         desired.retain(|name, pool| {
             let status = provisioner.storage.remote_status(&self.directory(name, pool));
