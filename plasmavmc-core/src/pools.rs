@@ -6,10 +6,13 @@ use core::net::{IpAddr, SocketAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use plasmavmc_types::{Decision, DiskLocation, HostId, HostInfo, PoolName, VmRecord, is_plain_name, parse_nfs_export};
+use plasmavmc_types::{
+    Decision, DiskLocation, HostId, HostInfo, PoolName, VmId, VmRecord, Volume, is_plain_name, parse_nfs_export,
+};
 
 use crate::admission::AdmissionError;
 use crate::code::Code;
+use crate::snapshots::disk_jobs;
 use crate::stored::{CephSource, Entry, Key, PoolRecord, RemoteStorage};
 use crate::transaction::Transaction;
 pub use crate::values::DEFAULT_POOL;
@@ -353,6 +356,19 @@ pub fn is_caretaker(view: &ClusterView, pool: &PoolName, host: HostId) -> bool {
     view.hosts.keys().find(offers) == Some(&host)
 }
 
+/// Of the volumes that a deleted VM has left because its host was removed, those that this host has to remove. Other
+/// pools are directories, from which every host removes the files of deleted VMs.
+pub fn abandoned_volumes(view: &ClusterView, host: HostId, left: &BTreeSet<Volume>) -> BTreeSet<Volume> {
+    let is_ours = |volume: &&Volume| view.is_ceph_pool(&volume.pool) && is_caretaker(view, &volume.pool, host);
+    left.iter().filter(is_ours).cloned().collect()
+}
+
+/// Whether files with this id may be needed. A restore gives a VM its old id again, and writes its disks before its
+/// record.
+pub fn is_vm_id_in_use(view: &ClusterView, vm: VmId) -> bool {
+    view.vms.contains_key(&vm) || disk_jobs(view, vm).next().is_some()
+}
+
 /// Tells users about something that this host has failed to remove from a pool. `text` continues a sentence that
 /// begins with the host, and says what to do.
 pub fn leftover_decision(view: &ClusterView, host: HostId, text: &str, at_ms: u64) -> Decision {
@@ -397,11 +413,11 @@ pub fn desired_on_host(
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, HostName, ShortName};
+    use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, DiskTask, HostName, OperationState, ShortName};
 
     use super::*;
-    use crate::samples::{Cluster, host_id, operation_id};
-    use crate::snapshots::tests::{change, disk, with_disk};
+    use crate::samples::{Cluster, host_id, operation_id, vm_id};
+    use crate::snapshots::tests::{change, disk, with_disk, with_work};
 
     fn fast() -> PoolName {
         PoolName::new("fast").unwrap()
@@ -411,6 +427,55 @@ mod tests {
         PoolRecord {
             directory: Some(directory.into()),
             ..PoolRecord::default()
+        }
+    }
+
+    #[test]
+    fn one_host_removes_what_a_deleted_vm_has_left_in_ceph() {
+        let local = disk("root").own_volume().unwrap();
+        let in_ceph = Volume {
+            pool: fast(),
+            ..local.clone()
+        };
+        let mut cluster = Cluster::default();
+        for host in [2, 3] {
+            cluster = cluster.with_host(host, |it| it.facts.pools = vec![fast(), local.pool.clone()]);
+        }
+        let source = CephSource {
+            pool: "vms".to_owned(),
+            monitors: Vec::new(),
+            user: String::new(),
+            key: String::new(),
+        };
+        let record = PoolRecord {
+            remote: Some(RemoteStorage::Ceph(source)),
+            ..PoolRecord::default()
+        };
+        cluster.view.put(record.entry(&fast()), 1);
+        let left = BTreeSet::from([local, in_ceph.clone()]);
+        let found = [2, 3].map(|host| abandoned_volumes(&cluster.view, host_id(host), &left));
+        assert_eq!(found, [BTreeSet::from([in_ceph]), BTreeSet::new()]);
+    }
+
+    #[test]
+    fn the_id_of_a_deleted_vm_is_in_use_from_the_beginning_of_its_restore() {
+        let restore = |state| {
+            let work = DiskTask::Recreate {
+                target: ShortName::new("nas").unwrap(),
+                backup: "1".to_owned(),
+                start: false,
+                succeeds: false,
+                is_live: false,
+            };
+            with_work(Cluster::with_hosts(1), state, work)
+        };
+        for (cluster, expected) in [
+            (Cluster::with_hosts(1), false),
+            (restore(OperationState::Pending), true),
+            (restore(OperationState::Done), false),
+            (Cluster::with_hosts(1).with_vm(1), true),
+        ] {
+            assert_eq!(is_vm_id_in_use(&cluster.view, vm_id(1)), expected);
         }
     }
 

@@ -11,6 +11,8 @@ use crate::vms::lifecycle::{Rejection, rejection};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
+/// For the file of an image that was deleted, whose size is no longer recorded.
+const MAX_DELETED_IMAGE_BYTES: u64 = 1 << 40;
 
 /// The result of a scrub of one file. It is stored in the file's pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +90,13 @@ pub fn pulled_at_ms(view: &ClusterView, volume: &ShortName) -> Option<u64> {
     let images = view.images.values().map(|image| &image.value);
     let images = images.filter(|image| image.digest.volume_name() == *volume);
     images.map(|image| image.created_at_ms).max()
+}
+
+/// A larger file of this name is damaged. Reading it to its end could take for ever.
+pub fn max_file_bytes(view: &ClusterView, volume: &ShortName) -> u64 {
+    let mut images = view.images.values().map(|image| &image.value);
+    let image = images.find(|image| image.digest.volume_name() == *volume);
+    image.map_or(MAX_DELETED_IMAGE_BYTES, |image| image.file_bytes)
 }
 
 /// Whether to scrub a file now. One that was never scrubbed was verified when it was written. With `interval_days` 0,

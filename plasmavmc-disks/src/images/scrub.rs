@@ -17,7 +17,9 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use plasmavmc_core::images::scrub::{ImageHealth, ImageScrub, files_in_use, files_of_vm, is_due, pulled_at_ms};
+use plasmavmc_core::images::scrub::{
+    ImageHealth, ImageScrub, files_in_use, files_of_vm, is_due, max_file_bytes, pulled_at_ms,
+};
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::snapshots::scrub::DEFAULT_INTERVAL_DAYS;
 use plasmavmc_images::import::{ConvertedImage, ImportedImage};
@@ -117,13 +119,14 @@ impl ImageManager {
     ) -> Result<ImportedImage, PullError> {
         let file = self.image_file(pool.clone(), converted.digest().volume_name());
         let file = file.ok_or_else(|| PullError::NoPool(pool.clone()))?;
-        let verified = verify(&file.path(), &file.volume, None).await;
+        let max_bytes = converted.file_bytes();
+        let verified = verify(&file.path(), &file.volume, max_bytes, None).await;
         if verified.err().is_none_or(|error| is_absent(&error)) {
             return Ok(converted.publish().await?);
         }
         self.record(&file, wall_ms(), ImageHealth::Damaged { why: None }).await;
         let imported = converted.with_target(self.spare_path(&file)).publish().await?;
-        let repaired = self.repair_from_spare(&file).await;
+        let repaired = self.repair_from_spare(&file, max_bytes).await;
         repaired.map_err(|source| file_error(&file.path(), source))?;
         Ok(imported)
     }
@@ -201,7 +204,8 @@ impl ImageManager {
     async fn verify_and_repair(&self, file: &ImageFile, pause: Option<Duration>) -> io::Result<ImageHealth> {
         // A result has the time of its beginning, so that an image that is pulled meanwhile counts as newer.
         let began_at_ms = wall_ms();
-        match verify(&file.path(), &file.volume, pause).await {
+        let max_bytes = self.deps.cache.read(|view| max_file_bytes(view, &file.volume));
+        match verify(&file.path(), &file.volume, max_bytes, pause).await {
             Ok(()) => {
                 self.record(file, began_at_ms, ImageHealth::Intact).await;
                 return Ok(ImageHealth::Intact);
@@ -215,7 +219,7 @@ impl ImageManager {
         let (progress, _) = watch::channel(ImageTransferState::default());
         let spare = self.spare_path(file);
         let why = match self.copy_into_pool(&file.pool, &file.volume, &spare, &progress).await {
-            Ok(()) => match self.repair_from_spare(file).await {
+            Ok(()) => match self.repair_from_spare(file, max_bytes).await {
                 Ok(()) => return Ok(ImageHealth::Repaired),
                 Err(error) => error.to_string(),
             },
@@ -227,10 +231,10 @@ impl ImageManager {
     }
 
     /// Uses up the spare file. The caller holds the lock for publishing.
-    async fn repair_from_spare(&self, file: &ImageFile) -> io::Result<()> {
+    async fn repair_from_spare(&self, file: &ImageFile, max_bytes: u64) -> io::Result<()> {
         let spare = self.spare_path(file);
         let may_rename = !self.is_shared_directory(&file.pool);
-        let repaired = repair(&spare, &file.path(), &file.volume, may_rename).await;
+        let repaired = repair(&spare, &file.path(), &file.volume, max_bytes, may_rename).await;
         // If this fails, the cleaner removes it later.
         let _ = run_io(move || pool_fs::remove_file(spare)).await;
         repaired?;
@@ -304,10 +308,22 @@ async fn run_io<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send +
 }
 
 /// Fails unless what is on the disk is the image with this name.
-async fn verify(path: &Path, volume: &ShortName, pause: Option<Duration>) -> io::Result<()> {
+async fn verify(path: &Path, volume: &ShortName, max_bytes: u64, pause: Option<Duration>) -> io::Result<()> {
     let owned = path.to_owned();
-    let opened = run_io(move || drop_page_cache(&owned).and_then(|()| pool_fs::open(&owned))).await?;
-    let mut file = tokio::fs::File::from_std(opened);
+    let (opened, bytes) = run_io(move || {
+        drop_page_cache(&owned)?;
+        let opened = pool_fs::open(&owned)?;
+        let bytes = opened.metadata()?.len();
+        Ok((opened, bytes))
+    })
+    .await?;
+    if bytes > max_bytes {
+        return Err(io::Error::other(format!(
+            "the file has {bytes} bytes, and the image at most {max_bytes}"
+        )));
+    }
+    // The file may grow meanwhile. One more byte is enough to change the digest.
+    let mut file = tokio::fs::File::from_std(opened).take(bytes.saturating_add(1));
     let (mut hash, mut buffer) = (blake3::Hasher::new(), vec![0; CHUNK_BYTES]);
     loop {
         let read = timeout(IO_TIMEOUT, file.read(&mut buffer)).await??;
@@ -326,10 +342,10 @@ async fn verify(path: &Path, volume: &ShortName, pause: Option<Duration>) -> io:
 }
 
 /// If the damaged file takes or keeps no writes, the spare one replaces it, provided that `may_rename`.
-async fn repair(spare: &Path, damaged: &Path, volume: &ShortName, may_rename: bool) -> io::Result<()> {
-    verify(spare, volume, None).await?;
-    let repaired = match rewrite_differences(spare.to_owned(), damaged.to_owned()).await {
-        Ok(()) => verify(damaged, volume, None).await,
+async fn repair(spare: &Path, damaged: &Path, volume: &ShortName, max_bytes: u64, may_rename: bool) -> io::Result<()> {
+    verify(spare, volume, max_bytes, None).await?;
+    let repaired = match rewrite_differences(spare.to_owned(), damaged.to_owned(), max_bytes).await {
+        Ok(()) => verify(damaged, volume, max_bytes, None).await,
         failed => failed,
     };
     match repaired {
@@ -343,10 +359,10 @@ async fn repair(spare: &Path, damaged: &Path, volume: &ShortName, may_rename: bo
 }
 
 /// Writes only the chunks that differ or cannot be read, so an interruption makes nothing worse.
-async fn rewrite_differences(intact: PathBuf, damaged: PathBuf) -> io::Result<()> {
+async fn rewrite_differences(intact: PathBuf, damaged: PathBuf, max_bytes: u64) -> io::Result<()> {
     let (bytes, files) = run_io(move || {
         let (intact, damaged) = (pool_fs::open(intact)?, pool_fs::open_with(damaged, OFlags::RDWR, 0)?);
-        let bytes = intact.metadata()?.len();
+        let bytes = intact.metadata()?.len().min(max_bytes);
         Ok((bytes, Arc::new((intact, damaged))))
     })
     .await?;
@@ -386,22 +402,33 @@ mod tests {
         let (spare, image) = (pool.path().join("spare"), pool.path().join("image"));
         let good = vec![7u8; CHUNK_BYTES + 100];
         let volume = ImageDigest::new(*blake3::hash(&good).as_bytes()).volume_name();
+        let max_bytes = good.len() as u64;
         let mut rotten = good.clone();
         rotten[CHUNK_BYTES + 1] = 8;
         for damaged in [rotten, good[..100].to_vec(), good.repeat(2)] {
             fs::write(&image, &damaged).unwrap();
             let mut open = fs::File::open(&image).unwrap();
-            verify(&image, &volume, None).await.unwrap_err();
+            verify(&image, &volume, max_bytes, None).await.unwrap_err();
 
             fs::write(&spare, "also damaged").unwrap();
-            repair(&spare, &image, &volume, true).await.unwrap_err();
+            repair(&spare, &image, &volume, max_bytes, true).await.unwrap_err();
             assert!(fs::read(&image).unwrap() == damaged);
 
             fs::write(&spare, &good).unwrap();
-            repair(&spare, &image, &volume, true).await.unwrap();
+            repair(&spare, &image, &volume, max_bytes, true).await.unwrap();
             let mut found = Vec::new();
             open.read_to_end(&mut found).unwrap();
             assert!(found == good);
         }
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_larger_than_its_image_is_damaged_without_being_read() {
+        let pool = tempfile::tempdir().unwrap();
+        let image = pool.path().join("image");
+        fs::File::create(&image).unwrap().set_len(1 << 40).unwrap();
+        let volume = ImageDigest::new([7; 32]).volume_name();
+        let verified = timeout(Duration::from_secs(10), verify(&image, &volume, 100, None)).await;
+        assert!(!is_absent(&verified.unwrap().unwrap_err()));
     }
 }

@@ -6,12 +6,14 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_core::firmware::predecessor;
+use plasmavmc_core::pools::abandoned_volumes;
 use plasmavmc_kvm::argv::{ImageMedium, QemuCapabilities, VmResources};
 use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
-use plasmavmc_types::{Disk, FirmwarePart, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, FirmwarePart, PoolName, VmId, VmName, VmSpec, Volume};
 
 use super::prepare::{Provisioner, StartAttempt, StartError};
 
@@ -150,6 +152,29 @@ impl Provisioner {
             silence = self.storage.wait_unresponsive(&locations) => Err(silence.into()),
             removed = removes => removed,
         }
+    }
+
+    /// Removes this host's share of the volumes that a deleted VM still had when it was forgotten. It has some only if
+    /// its host was removed as dead.
+    pub async fn remove_abandoned_disks(&self, id: VmId, name: &VmName, left: &BTreeSet<Volume>) {
+        let volumes = self.cache.read(|view| abandoned_volumes(view, self.host, left));
+        if volumes.is_empty() {
+            return;
+        }
+        let locations = self.pools.volume_locations(&volumes);
+        let pools: BTreeSet<PoolName> = volumes.into_iter().map(|volume| volume.pool).collect();
+        let why = tokio::select! {
+            silence = self.storage.wait_unresponsive(&locations) => silence.to_string(),
+            purged = self.purge_from_ceph(id, &pools) => match purged {
+                Ok(()) => return,
+                Err(error) => error_chain(&error),
+            },
+        };
+        let text = format!(
+            "could not remove the disks of the deleted VM {name} ({why}). Delete those that are in the list of volumes \
+             and that no VM uses"
+        );
+        self.report_leftover(&text).await;
     }
 
     /// Fails if a volume that was created is missing. It is not created again: the guest would find a blank disk.

@@ -102,6 +102,10 @@ impl ConvertedImage {
         self.imported.digest
     }
 
+    pub fn file_bytes(&self) -> u64 {
+        self.imported.file_bytes
+    }
+
     /// Chooses another path in its pool to publish it at.
     pub fn with_target(self, target: PathBuf) -> Self {
         Self { target, ..self }

@@ -4,6 +4,7 @@
 
 pub(super) mod driver;
 mod fence;
+pub mod purge;
 
 use std::io::{self, Seek, Write};
 use std::ops::Range;
@@ -359,12 +360,24 @@ impl Ceph {
 
     /// Removes an image with its snapshots, if it exists. Ceph keeps what clones need, and refuses an image that is open.
     pub async fn remove(&self, image: &str) -> Result<(), CephError> {
+        self.remove_checked(image, || std::future::ready(Ok::<(), CephError>(())))
+            .await
+    }
+
+    /// The same, if `check` succeeds before each command. While this waits, another image may get the name.
+    async fn remove_checked<E, F>(&self, image: &str, check: impl Fn() -> F) -> Result<(), E>
+    where
+        E: From<CephError>,
+        F: Future<Output = Result<(), E>>,
+    {
+        check().await?;
         if_found(self.rbd(&["snap", "purge", image, "--no-progress"]).await)?;
         let deadline = Instant::now() + WATCH_TIMEOUT;
         loop {
+            check().await?;
             match self.rbd(&["rm", image, "--no-progress"]).await {
                 Err(CephError::InUse(_)) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
-                removed => return if_found(removed).map(drop),
+                removed => return if_found(removed).map(drop).map_err(E::from),
             }
         }
     }

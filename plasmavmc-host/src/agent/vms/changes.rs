@@ -1,12 +1,13 @@
 //! Finds the VMs that a change of the store concerns.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use plasmavmc_core::reconcile::MachinePhase;
 use plasmavmc_core::session::HostRights;
 use plasmavmc_core::stored::Changed;
 use plasmavmc_store::{CacheChange, Key, task};
-use plasmavmc_types::{VmId, VmRecord};
+use plasmavmc_types::{VmId, VmRecord, Volume};
 
 use super::VmManager;
 use super::entry::VmEntry;
@@ -22,8 +23,12 @@ impl VmManager {
                     if let Some(record) = removed_tombstone(change) {
                         let (provisioner, vm) = (Arc::clone(&self.deps.provisioner), *vm);
                         let gives_up_disks = record.deletes_disks();
+                        let (name, left) = (record.spec().name.clone(), last_volumes(batch, vm));
                         self.tasks.spawn(task::boxed(async move {
-                            provisioner.remove_vm_files(vm, gives_up_disks).await
+                            provisioner.remove_vm_files(vm, gives_up_disks).await;
+                            if gives_up_disks {
+                                provisioner.remove_abandoned_disks(vm, &name, &left).await;
+                            }
                         }));
                     }
                 }
@@ -103,4 +108,13 @@ fn removed_tombstone(change: &CacheChange) -> Option<&VmRecord> {
         Some(Changed::VmRecord(_, Some(record), None)) if record.is_deleted() => Some(record),
         _ => None,
     }
+}
+
+/// The volumes in the status of a VM that these changes have removed.
+fn last_volumes(batch: &[CacheChange], vm: VmId) -> BTreeSet<Volume> {
+    let volumes = batch.iter().find_map(|change| match change.as_typed() {
+        Some(Changed::Status(id, Some(status), None)) if *id == vm => Some(status.volumes.clone()),
+        _ => None,
+    });
+    volumes.unwrap_or_default()
 }

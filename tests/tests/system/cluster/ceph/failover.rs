@@ -127,6 +127,22 @@ mod slow {
         Ok(with_disk - without)
     }
 
+    /// Deletes the guest while its host is dead, and removes that host.
+    async fn check_deletion_on_dead_host(lab: &CephCluster<'_>, ceph: &CephLab) -> Result<()> {
+        let cluster = lab.cluster;
+        let host = cluster.host_index(&lab.vm.host)?;
+        let other = (host + 1) % HOSTS;
+        run_script(cluster, other, "plasmavmc vm stop db --force").await?;
+        cluster.lab()[host].power_cut()?;
+        let script = format!(
+            "{}soon plasmavmc vm delete db --force --yes --no-wait; says . rbd ls vms
+             soon plasmavmc cluster remove {} --dead --yes; soon refuses '' sh -c 'rbd ls vms | grep .'",
+            ceph.script_prelude()?,
+            cluster.host_name(host)
+        );
+        run_script(cluster, other, &script).await.map(drop)
+    }
+
     /// The median counts, because other tests run beside this one.
     #[test]
     fn a_disk_in_ceph_adds_at_most_three_seconds_to_a_failover() {
@@ -140,7 +156,7 @@ mod slow {
             ensure!(extra_s[1] <= 3.0, "{extra_s:?}");
             let said = lab.journal.summary();
             ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
-            Ok(())
+            check_deletion_on_dead_host(&lab, ceph).await
         });
     }
 }
