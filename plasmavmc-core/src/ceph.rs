@@ -63,6 +63,21 @@ pub fn is_registered(view: &ClusterView, vm: VmId, attempt: AttemptId) -> bool {
     clients(view, vm).iter().any(|client| client.attempt == attempt)
 }
 
+/// Of the clients that have an image open, all that may be a QEMU of this host: Ceph does not tell which one it is.
+/// `bystanders` are known to be others, for example because they had the image open before that QEMU was started.
+pub fn possible_writers(
+    mut watchers: Vec<String>,
+    bystanders: &[String],
+    is_local: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    watchers.retain(|address| !bystanders.contains(address));
+    // Those of other machines are not the QEMU, unless this one is behind NAT.
+    if watchers.iter().any(|address| is_local(address)) {
+        watchers.retain(|address| is_local(address));
+    }
+    watchers
+}
+
 /// Stores the addresses that have the disks of a QEMU open, unless another QEMU has stored them.
 pub fn register(
     view: &ClusterView,

@@ -86,3 +86,17 @@ fn a_clone_is_flattened_if_its_chain_is_long_and_its_data_fits() {
         [true, false, false]
     );
 }
+
+#[test]
+fn every_client_counts_as_the_qemu_unless_it_cannot_be() {
+    let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+    for (watchers, bystanders, expected) in [
+        ("here/1 here/2 there/3", "", "here/1 here/2"),
+        ("here/1 here/2 there/3", "here/1", "here/2"),
+        ("here/1 nat/2 there/3", "here/1", "nat/2 there/3"),
+        ("here/1", "here/1", ""),
+    ] {
+        let found = possible_writers(list(watchers), &list(bystanders), |it| it.starts_with("here"));
+        assert_eq!(found, list(expected), "{watchers} without {bystanders}");
+    }
+}

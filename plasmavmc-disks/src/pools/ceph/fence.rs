@@ -16,7 +16,7 @@ use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Transaction, task};
-use plasmavmc_types::{AttemptId, PoolName, VmId, Volume};
+use plasmavmc_types::{AttemptId, PoolName, VmId, VmSpec, Volume};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -69,31 +69,52 @@ impl DiskContext {
         try_join_all(clients.iter().map(list)).await.map(drop)
     }
 
-    /// Stores the Ceph clients of a QEMU whose guest has not executed yet, unless they are stored.
-    pub async fn register_machine(&self, machine: &Machine) -> Result<(), StorageError> {
+    /// The clients that have the disks of a VM open, such as `rbd-mirror`. Every connection has a random address of its
+    /// own, so none of them is a QEMU that is started after this returns.
+    pub async fn list_bystanders(&self, vm: VmId, spec: &VmSpec) -> Result<Vec<String>, StorageError> {
+        let mut found = Vec::new();
+        for volume in spec.own_volumes() {
+            if let Some(ceph) = self.pools.ceph(&volume.pool) {
+                found.extend(ceph.watchers(&volume.file_name(vm)).await.map_err(FencingError::from)?);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Stores the Ceph clients of a QEMU whose guest has not executed yet, unless they are stored. `bystanders` must
+    /// have been listed before that QEMU was started, or else be empty.
+    pub async fn register_machine(&self, machine: &Machine, bystanders: &[String]) -> Result<(), StorageError> {
         let key = machine.key();
         if self.cache.read(|view| ceph::is_registered(view, key.vm, key.attempt)) {
             return Ok(());
         }
         let volumes = machine.state().borrow().spec.own_volumes();
         let images = volumes.into_iter().map(|volume| (volume.file_name(key.vm), volume));
-        self.register_images(machine, images.collect()).await
+        self.register_watchers(machine, images.collect(), bystanders).await
     }
 
     /// Stores the Ceph clients with which a QEMU has opened these images, before the guest gets them.
     pub async fn register_images(&self, machine: &Machine, images: Vec<(String, Volume)>) -> Result<(), StorageError> {
+        // An earlier attempt may have left them open, so any of their clients may be QEMU.
+        self.register_watchers(machine, images, &[]).await
+    }
+
+    async fn register_watchers(
+        &self,
+        machine: &Machine,
+        images: Vec<(String, Volume)>,
+        bystanders: &[String],
+    ) -> Result<(), StorageError> {
         let (key, mut addresses) = (machine.key(), Vec::new());
-        let others = self.clients(key.vm, |client| client.attempt != key.attempt);
+        let other_qemus = self.clients(key.vm, |client| client.attempt != key.attempt);
+        let mut others = bystanders.to_vec();
+        others.extend(other_qemus.into_iter().map(|client| client.address));
         for (image, volume) in images {
             let Some(ceph) = self.pools.ceph(&volume.pool) else {
                 continue;
             };
-            let mut watchers = ceph.watchers(&image).await.map_err(FencingError::from)?;
-            watchers.retain(|address| others.iter().all(|other| other.address != *address));
-            // Ceph does not tell which one is QEMU. Those of other machines are not, unless this one is behind NAT.
-            if watchers.iter().any(|address| is_local(address)) {
-                watchers.retain(|address| is_local(address));
-            }
+            let watchers = ceph.watchers(&image).await.map_err(FencingError::from)?;
+            let watchers = ceph::possible_writers(watchers, &others, is_local);
             if watchers.is_empty() {
                 return Err(FencingError::NotConnected(volume).into());
             }

@@ -105,7 +105,7 @@ impl VmManager {
         self.spawn_activity(vm, MachineActivity::Cont, async move {
             let arrived = async {
                 keepers.wait_for_exports_closed(vm).await?;
-                provisioner.register_machine(&machine).await?;
+                provisioner.register_machine(&machine, &[]).await?;
                 Ok::<_, StartError>(machine.resume_destination(stays_paused).await?)
             };
             match failpoint::ARRIVE.wrap(arrived).await {
@@ -129,12 +129,13 @@ async fn launch_receiver(
     let planned = provisioner.plan_incoming(&start, source.incoming.clone());
     let (_permit, mut plan) = work::with_launch_permit(provisioner, permits, &start, planned).await?;
     plan.resources.copies |= link.migration.copies_disks;
+    let bystanders = provisioner.list_bystanders(start.id, &start.spec).await?;
     let machine = launch(&provisioner.kvm, plan).await?;
     let checked = async {
         if let Some(why) = source.incompatibility(&machine.describe().await?) {
             return Err(MigrationError::Incompatible(why).into());
         }
-        Ok::<_, StartError>(provisioner.register_machine(&machine).await?)
+        Ok::<_, StartError>(provisioner.register_machine(&machine, &bystanders).await?)
     };
     if let Err(error) = checked.await {
         machine.kill().await?;

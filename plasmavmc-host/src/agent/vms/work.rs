@@ -148,8 +148,9 @@ pub async fn start_qemu(
             prepared => prepared?,
         };
         plan.resources.copies |= is_replicated;
+        let bystanders = provisioner.list_bystanders(start.id, &start.spec).await?;
         let machine = failpoint::LAUNCH.wrap(launch(&provisioner.kvm, plan)).await?;
-        if let Err(error) = record_launch(&provisioner, &start, &machine).await {
+        if let Err(error) = record_launch(&provisioner, &start, &machine, &bystanders).await {
             machine.kill().await?;
             return Err(error);
         }
@@ -194,8 +195,13 @@ async fn kill_when_aborted(
 }
 
 /// Stores what another host needs to take the VM over.
-async fn record_launch(provisioner: &Provisioner, start: &StartAttempt, machine: &Machine) -> Result<(), StartError> {
-    provisioner.register_machine(machine).await?;
+async fn record_launch(
+    provisioner: &Provisioner,
+    start: &StartAttempt,
+    machine: &Machine,
+    bystanders: &[String],
+) -> Result<(), StartError> {
+    provisioner.register_machine(machine, bystanders).await?;
     let timeout = PREPARE_TIMEOUT;
     let saved = tokio::time::timeout(timeout, provisioner.save_new_firmware(start.id, &start.spec)).await;
     Ok(saved.map_err(|_| StartError::TimedOut { timeout })??)
@@ -323,7 +329,7 @@ fn failure_message(error: &StartError) -> String {
 /// Lets the guest execute for the first time.
 pub async fn start_guest(provisioner: Arc<Provisioner>, machine: Machine) -> Result<(), StartError> {
     // For a QEMU that an earlier server has started.
-    provisioner.register_machine(&machine).await?;
+    provisioner.register_machine(&machine, &[]).await?;
     Ok(failpoint::CONT.wrap(machine.cont()).await?)
 }
 

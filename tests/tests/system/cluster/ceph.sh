@@ -166,4 +166,15 @@ lost_access() {
     soon says 'waiting for disk space' plasmavmc vm get db
     ceph osd pool set-quota vms max_objects 0
     soon says '^state +running' plasmavmc vm get db; has word
+
+    # Another client on the VM's host is not fenced with its QEMU.
+    plasmavmc vm stop db --force
+    watchers() { rbd status vms/$(rbd ls vms) | grep -oP 'watcher=\K\S+'; }
+    soon refuses '' watchers
+    mkfifo enter; rbd watch vms/$(rbd ls vms) <>enter & local watch=$!
+    soon watchers; local bystander=$(watchers)
+    plasmavmc vm start db; has word; boot=$(guest db 'micro boot-id')
+    kill -KILL $(pidof qemu-system-x86_64); soon is_restarted
+    [[ $(ceph osd blocklist ls) != *"$bystander "* ]]
+    kill $watch
 }
