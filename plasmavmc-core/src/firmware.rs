@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Decision, FirmwarePart, HostId, VmId, VmSpec};
+use plasmavmc_types::{Decision, Disk, FirmwarePart, HostId, PoolName, VmId, VmSpec};
 
 use crate::replicas::ReplicaSet;
 use crate::view::ClusterView;
@@ -24,11 +24,24 @@ pub fn required_parts(view: &ClusterView, vm: VmId) -> BTreeSet<FirmwarePart> {
         .unwrap_or_default()
 }
 
-/// The parts that a VM gets because its first volume was the first one of a deleted VM.
+/// The parts that a VM gets from its [`predecessor`].
 pub(crate) fn inherited_parts(view: &ClusterView, spec: &VmSpec) -> Option<BTreeSet<FirmwarePart>> {
-    let first = spec.disks.iter().find(|disk| disk.own_volume().is_some())?;
-    let (volume, parts) = view.kept_disks.get(&first.kept_from?)?.value.firmware.as_ref()?;
-    (first.own_volume()? == *volume).then(|| parts & &spec.firmware_parts())
+    let (_, parts) = view
+        .kept_disks
+        .get(&predecessor(view, spec)?)?
+        .value
+        .firmware
+        .as_ref()?;
+    Some(parts & &spec.firmware_parts())
+}
+
+/// The pools in which a VM looks for the state of a deleted one. The pool of that VM's first disk comes first.
+pub fn predecessor_pools(view: &ClusterView, deleted: VmId, spec: &VmSpec) -> Vec<PoolName> {
+    let kept = view.kept_disks.get(&deleted).into_iter();
+    let kept = kept.flat_map(|kept| kept.value.firmware_pools.iter().cloned());
+    // The cluster may have forgotten the deleted VM.
+    let own = spec.disks.iter().filter_map(Disk::own_volume).map(|volume| volume.pool);
+    kept.chain(own).collect()
 }
 
 /// The deleted VM whose firmware state a new VM takes over: the one that its first volume is from, unless that state

@@ -236,6 +236,7 @@ impl Cluster {
         let kept = crate::stored::KeptDisks {
             raw_volumes: BTreeSet::new(),
             firmware: None,
+            firmware_pools: Vec::new(),
             vm_name: VmName::new("old").unwrap(),
             at_ms: NOW_MS,
             options: String::new(),

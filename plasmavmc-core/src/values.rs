@@ -444,6 +444,9 @@ pub struct KeptDisks {
     /// The VM's first volume, and the firmware state that goes with it. `None`: it had no such state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<(Volume, BTreeSet<FirmwarePart>)>,
+    /// The pools in which that state may be, in the order in which the VM looked for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub firmware_pools: Vec<PoolName>,
 }
 
 /// The time of a decision or an audit record, by which they are sorted. The salt distinguishes those of the same

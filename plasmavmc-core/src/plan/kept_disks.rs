@@ -26,6 +26,12 @@ impl ControlPlanner<'_> {
         let position = |volume: &&Volume| disks.iter().position(|disk| disk.own_volume().as_ref() == Some(volume));
         let mut ordered: Vec<&Volume> = volumes.iter().collect();
         ordered.sort_by_key(|volume| position(volume).unwrap_or(usize::MAX));
+        let mut firmware_pools = Vec::new();
+        for volume in ordered.iter().filter(|_| !status.firmware.is_empty()) {
+            if !firmware_pools.contains(&volume.pool) {
+                firmware_pools.push(volume.pool.clone());
+            }
+        }
         let flags: Vec<String> = ordered
             .into_iter()
             .map(|volume| reattach_cli_flag(id, record, volume))
@@ -34,9 +40,11 @@ impl ControlPlanner<'_> {
         let heartbeat = host.and_then(|host| self.view.hosts.get(&host)?.heartbeat.as_ref());
         let is_shared =
             |volume: &Volume| heartbeat.is_some_and(|last| last.value.facts.shared_pools.contains(&volume.pool));
+        // A first disk that was added while the VM was off may not exist.
         let first = disks
             .iter()
-            .find_map(Disk::own_volume)
+            .filter_map(Disk::own_volume)
+            .find(|volume| volumes.contains(volume))
             .filter(|_| !status.firmware.is_empty());
         Some(KeptDisks {
             vm_name: record.spec().name.clone(),
@@ -44,6 +52,7 @@ impl ControlPlanner<'_> {
             options: flags.join(" "),
             raw_volumes: record.raw_volumes(),
             firmware: first.map(|volume| (volume, status.firmware.clone())),
+            firmware_pools,
             host: host.filter(|_| !volumes.iter().all(is_shared)),
         })
     }

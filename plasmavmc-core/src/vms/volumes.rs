@@ -230,6 +230,7 @@ mod tests {
         let kept = KeptDisks {
             raw_volumes: std::collections::BTreeSet::new(),
             firmware: None,
+            firmware_pools: Vec::new(),
             vm_name: VmName::new("vm1").unwrap(),
             at_ms: 1,
             options: String::new(),

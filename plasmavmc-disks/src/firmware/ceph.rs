@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_types::{Disk, VmId, VmSpec};
+use plasmavmc_types::{Disk, PoolName, VmId, VmSpec};
 
 use super::{
     FirmwareFiles, FirmwareState, decode_archive, encode_archive, if_exists, only_parts, parts_of, write_state,
@@ -36,11 +36,14 @@ impl DiskContext {
     /// `None`: the firmware state of this VM is in a directory, or it has none.
     pub fn ceph_firmware(&self, vm: VmId, spec: &VmSpec) -> Option<CephFirmware<'_>> {
         let pools = spec.disks.iter().filter_map(Disk::own_volume).map(|volume| volume.pool);
+        self.ceph_firmware_in(vm, pools.filter(|_| spec.has_firmware_state()).collect())
+    }
+
+    /// The same for a VM with these pools, of which that of its first disk comes first.
+    pub(super) fn ceph_firmware_in(&self, vm: VmId, pools: Vec<PoolName>) -> Option<CephFirmware<'_>> {
         Some(CephFirmware {
             context: self,
-            ceph: self
-                .pools
-                .ceph(&pools.clone().next().filter(|_| spec.has_firmware_state())?)?,
+            ceph: self.pools.ceph(pools.first()?)?,
             files: FirmwareFiles::new(&self.pools, vm, pools)?,
             object: firmware_object(vm),
         })
@@ -80,7 +83,7 @@ impl CephFirmware<'_> {
         Ok(self.ceph.set(&self.object, key, &encode_archive(state)).await?)
     }
 
-    async fn newest(&self) -> Result<FirmwareState, DriverError> {
+    pub(super) async fn newest(&self) -> Result<FirmwareState, DriverError> {
         match self.live_keys().await?.pop_last() {
             Some(key) => Ok(self.get(&key).await?.ok_or(io::Error::from(io::ErrorKind::NotFound))?),
             None => Ok(FirmwareState::new()),

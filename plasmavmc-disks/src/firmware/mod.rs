@@ -10,6 +10,7 @@
 //! Must never: follow a link, or read without a limit. A guest that has taken over its swtpm controls that directory.
 
 mod ceph;
+pub mod kept;
 mod required;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -43,13 +43,11 @@ impl Provisioner {
         let candidates: Vec<PathBuf> = own.iter().map(|pool| pool.join(&name)).collect();
         let earlier = self.pools.volume_locations(&start.created_volumes).into_iter();
         let earlier: Vec<PathBuf> = earlier.map(|pool| pool.directory.join(&name)).collect();
-        let kept = self.firmware_predecessor(start);
-        let kept = kept.map(|deleted| pool.join(tpm_state_name(deleted)));
         let state = pool.join(name);
         let target = state.clone();
         let found = tokio::task::spawn_blocking(move || {
             let candidates = (candidates.as_slice(), earlier.as_slice());
-            find_or_create_state(candidates, kept.as_deref(), &pool, target)
+            find_or_create_state(candidates, &pool, target)
         });
         let found = found.await.map_err(|stopped| self.task_join_error("access", stopped))?;
         found.map(Some).map_err(|source| {
@@ -63,7 +61,6 @@ impl Provisioner {
 /// block on unresponsive storage.
 fn find_or_create_state(
     (candidates, earlier): (&[PathBuf], &[PathBuf]),
-    kept: Option<&Path>,
     pool: &Path,
     target: PathBuf,
 ) -> io::Result<PathBuf> {
@@ -74,10 +71,7 @@ fn find_or_create_state(
         move_state(left, &target, pool)?;
         return Ok(target);
     }
-    match kept.filter(|kept| kept.is_dir()) {
-        Some(kept) => pool_fs::rename(kept, &target)?,
-        None => pool_fs::create_dir(&target, 0o700)?,
-    }
+    pool_fs::create_dir(&target, 0o700)?;
     pool_fs::open(pool)?.sync_all()?;
     Ok(target)
 }
@@ -121,7 +115,7 @@ mod tests {
         let earlier = [target.clone(), path("old/tpm.1.state")];
         for _ in 0..2 {
             let candidates = (std::slice::from_ref(&target), earlier.as_slice());
-            let found = find_or_create_state(candidates, None, &path("new"), target.clone()).unwrap();
+            let found = find_or_create_state(candidates, &path("new"), target.clone()).unwrap();
             assert_eq!(found, target);
             assert_eq!(fs::read_to_string(target.join("key")).unwrap(), "secret");
         }

@@ -49,18 +49,12 @@ impl Provisioner {
         let name = Volume::uefi_vars_file(start.id);
         let mut disks = start.spec.disks.iter();
         let first = disks.find_map(|disk| self.pools.directory(&disk.own_volume()?.pool));
-        let file = first
-            .as_ref()
-            .map_or_else(|| on_host.to_owned(), |pool| pool.join(&name));
+        let file = first.map_or_else(|| on_host.to_owned(), |pool| pool.join(&name));
         // The VM may have had other disks before, or none.
         let pools = self.pools.volume_locations(&start.created_volumes).into_iter();
         let mut earlier: Vec<PathBuf> = pools.map(|pool| pool.directory.join(&name)).collect();
         earlier.push(on_host.to_owned());
         earlier.retain(|earlier| *earlier != file);
-        // With the kept disk of a deleted VM, it takes over the boot entries for this disk.
-        if let Some((pool, deleted)) = first.zip(self.firmware_predecessor(start)) {
-            earlier.push(pool.join(Volume::uefi_vars_file(deleted)));
-        }
         (file, earlier)
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_core::firmware::predecessor;
 use plasmavmc_core::pools::abandoned_volumes;
+use plasmavmc_disks::firmware::kept::KeptFirmware;
 use plasmavmc_kvm::argv::{ImageMedium, QemuCapabilities, VmResources};
 use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
@@ -49,6 +50,7 @@ impl Provisioner {
         let rest = rest.map_err(|invalid| StartError::Machine(MachineError::Invalid(invalid)))?;
         self.preflight_before_growing(&rest, &facts, &placed).await?;
         self.check_backing_files(spec).await?;
+        let kept_firmware = self.kept_firmware(start).await?;
         for (index, disk) in spec.disks.iter().enumerate().filter(|(_, disk)| is_missing(disk)) {
             let (driver, field) = (self.drivers().for_disk(disk)?, format!("disks[{index}]"));
             failpoint::DISK.wrap(driver.create(&field, disk, &placed)).await?;
@@ -57,31 +59,32 @@ impl Provisioner {
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
             self.take_over_volume(disk, start.id).await?;
         }
-        let deleted = self.firmware_predecessor(start);
-        let kept = deleted.and_then(|deleted| self.ceph_firmware(deleted, spec));
-        let own = self.ceph_firmware(start.id, spec);
-        for firmware in kept.iter().chain(&own) {
-            firmware.load().await?;
+        self.create_firmware_state(start, kept_firmware).await?;
+        // Not left to the start: the replica and the backups of a VM that stays off need the final size.
+        self.grow_volumes(spec, &self.resolve_paths(start).await?, is_kept)
+            .await
+    }
+
+    /// Takes over the firmware state of a deleted VM, or else creates one.
+    async fn create_firmware_state(
+        &self,
+        start: &StartAttempt,
+        kept: Option<KeptFirmware<'_>>,
+    ) -> Result<(), StartError> {
+        if let Some(kept) = &kept {
+            kept.take_over().await?;
+        } else if let Some(own) = self.ceph_firmware(start.id, &start.spec) {
+            own.load().await?;
         }
         // Otherwise the start does this, after it has checked that nothing is lost.
         if self.required_firmware(start.id).is_empty() {
-            let lost = match deleted {
-                Some(deleted) => self.missing_firmware(deleted, spec).await?,
-                None => None,
-            };
             // New variables would hide the loss from the start. An empty directory for the TPM does not.
-            if lost.is_none_or(|lost| !lost.0.contains(&FirmwarePart::UefiVars)) {
+            if kept.is_none_or(|kept| !kept.lost.contains(&FirmwarePart::UefiVars)) {
                 self.ensure_uefi_vars(start).await?;
             }
             self.ensure_tpm_state(start).await?;
         }
-        if let Some((kept, own)) = kept.zip(own) {
-            own.save().await?;
-            kept.remove().await?;
-        }
-        // Not left to the start: the replica and the backups of a VM that stays off need the final size.
-        self.grow_volumes(spec, &self.resolve_paths(start).await?, is_kept)
-            .await
+        Ok(())
     }
 
     /// Checks volumes that are yet to grow at the size that they have. Growing cannot be undone, so it has to wait until
@@ -109,10 +112,14 @@ impl Provisioner {
         }
     }
 
-    /// The deleted VM whose firmware state this start takes over. Only the first volumes of a VM bring one along.
-    pub(super) fn firmware_predecessor(&self, start: &StartAttempt) -> Option<VmId> {
+    /// The firmware state of a deleted VM that this start takes over. Only the first volumes of a VM bring one along.
+    pub(super) async fn kept_firmware(&self, start: &StartAttempt) -> Result<Option<KeptFirmware<'_>>, StartError> {
         let deleted = self.cache.read(|view| predecessor(view, &start.spec));
-        deleted.filter(|_| start.created_volumes.is_empty())
+        let is_first = start.created_volumes.is_empty() && self.required_firmware(start.id).is_empty();
+        match deleted.filter(|_| is_first) {
+            Some(deleted) => Ok(self.find_kept_firmware(deleted, start.id, &start.spec).await?),
+            None => Ok(None),
+        }
     }
 
     /// Grows the selected volumes, which no QEMU has open, to their desired sizes.

@@ -163,6 +163,7 @@ pub fn kept_disks() -> KeptDisks {
     KeptDisks {
         raw_volumes: std::collections::BTreeSet::new(),
         firmware: None,
+        firmware_pools: Vec::new(),
         vm_name: VmName::new("old").unwrap(),
         at_ms: 17,
         options: "--disk pool=nfs,volume=root".to_owned(),

@@ -166,6 +166,7 @@ async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
     let kept = KeptDisks {
         raw_volumes: std::collections::BTreeSet::new(),
         firmware: None,
+        firmware_pools: Vec::new(),
         vm_name: VmName::new("web").unwrap(),
         at_ms: 17,
         options: format!("--disk pool=default,volume=root,kept-from={NOBODY},size=8M"),

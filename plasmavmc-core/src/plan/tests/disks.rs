@@ -69,7 +69,20 @@ fn the_firmware_state_of_a_deleted_vm_goes_with_its_first_disk_only() {
         });
         crate::firmware::inherited_parts(&purged.view, &spec.unwrap())
     };
-    assert_eq!((inherited("root"), inherited("data")), (Some(parts), None));
+    assert_eq!((inherited("root"), inherited("data")), (Some(parts.clone()), None));
+
+    let swapped = deleted.view.vm_record(vm_id(1)).unwrap().spec().edit(|fields| {
+        fields.disks.reverse();
+        for disk in &mut fields.disks {
+            disk.kept_from = Some(vm_id(1));
+        }
+    });
+    assert_eq!(
+        crate::firmware::inherited_parts(&purged.view, &swapped.unwrap()),
+        Some(parts)
+    );
+    let pools = &purged.view.kept_disks[&vm_id(1)].value.firmware_pools;
+    assert_eq!(*pools, [disk("root").own_volume().unwrap().pool]);
 }
 
 #[test]

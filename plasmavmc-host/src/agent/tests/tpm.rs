@@ -8,7 +8,7 @@ use plasmavmc_types::{DesiredPower, Disk, Firmware, ObservedState, VmSpec, VmSpe
 
 use super::disks::{disk, stop, until_without_volumes};
 use super::place::{SOON, TestHost, at_a_place, small_with};
-use super::uefi_vars::first_start;
+use super::uefi_vars::{first_start, take_over_firmware};
 
 fn with_tpm(disks: Vec<Disk>) -> VmSpec {
     small_with("db", |fields| {
@@ -64,15 +64,16 @@ fn the_state_of_a_tpm_goes_to_the_vm_that_takes_over_the_disk() {
         assert!(refused.contains("requires a disk in a pool"), "{refused}");
         start.spec = with_tpm(vec![disk("root")]);
         let state = host.ensure_tpm_state(&start).await.unwrap().unwrap();
-        std::fs::write(state.join("key"), "").unwrap();
+        std::fs::write(state.join("tpm2-00.permall"), "secret").unwrap();
         assert_eq!(host.ensure_tpm_state(&start).await.unwrap(), Some(state));
 
         let mut kept = disk("root");
         kept.kept_from = Some(start.id);
         let mut heir = first_start(Vec::new());
         heir.spec = with_tpm(vec![kept]);
+        take_over_firmware(&host, &heir).await;
         let taken = host.ensure_tpm_state(&heir).await.unwrap().unwrap();
-        assert!(taken.join("key").exists());
+        assert!(taken.join("tpm2-00.permall").exists());
     });
 }
 
@@ -136,6 +137,7 @@ fn a_vm_that_takes_over_a_disk_does_not_start_if_its_firmware_state_is_lost() {
             host: None,
             raw_volumes: [volume.clone()].into(),
             firmware: Some((volume, spec.firmware_parts())),
+            firmware_pools: Vec::new(),
         };
         place
             .write(Transaction::new().create(Entry::KeptDisks(old, kept)))

@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use plasmavmc_core::stored::{Entry, KeptDisks};
 use plasmavmc_kvm::argv::UefiFirmware;
 use plasmavmc_store::Transaction;
-use plasmavmc_types::{AttemptId, Disk, Firmware, Generation, VmId, VmSpec, Volume};
+use plasmavmc_types::{AttemptId, Disk, Firmware, Generation, PoolName, VmId, VmSpec, Volume};
 use uuid::Uuid;
 
 use super::disks::{disk, stop, until_without_volumes};
 use super::place::{TestHost, at_a_place, small_with};
+use crate::agent::LocalPool;
 use crate::agent::prepare::{Provisioner, StartAttempt};
 
 fn uefi(disks: Vec<Disk>) -> VmSpec {
@@ -43,6 +44,13 @@ async fn host(place: &TestHost) -> Provisioner {
         vars_template: template,
     });
     host
+}
+
+pub(super) async fn take_over_firmware(host: &Provisioner, heir: &StartAttempt) {
+    if let Some(kept) = host.kept_firmware(heir).await.unwrap() {
+        assert!(kept.lost.is_empty());
+        kept.take_over().await.unwrap();
+    }
 }
 
 /// Checks where the variables of a VM are, and what is in them.
@@ -90,6 +98,7 @@ fn boot_entries_move_to_the_first_disk_and_to_the_vm_that_takes_it_over() {
         kept.kept_from = Some(start.id);
         let heir = first_start(vec![kept]);
         let taken = place.pool().join(format!("uefi-vars.{}", heir.id));
+        take_over_firmware(&host, &heir).await;
         check(&host, &heir, taken, "entry").await;
         assert!(!in_pool.exists());
     });
@@ -121,7 +130,7 @@ fn a_kept_data_disk_leaves_the_firmware_state_to_the_vm_that_takes_the_first_dis
         let host = host(&place).await;
         let old = first_start(vec![disk("root"), disk("data")]);
         let vars = |vm: VmId| place.pool().join(Volume::uefi_vars_file(vm));
-        let key = |vm: VmId| place.pool().join(format!("tpm.{vm}.state/key"));
+        let key = |vm: VmId| place.pool().join(format!("tpm.{vm}.state/tpm2-00.permall"));
         fs::create_dir_all(key(old.id).parent().unwrap()).unwrap();
         fs::write(key(old.id), "secret").unwrap();
         fs::write(vars(old.id), "entry").unwrap();
@@ -132,6 +141,7 @@ fn a_kept_data_disk_leaves_the_firmware_state_to_the_vm_that_takes_the_first_dis
             host: None,
             raw_volumes: BTreeSet::new(),
             firmware: Some((disk("root").own_volume().unwrap(), old.spec.firmware_parts())),
+            firmware_pools: Vec::new(),
         };
         place
             .write(Transaction::new().create(Entry::KeptDisks(old.id, kept)))
@@ -142,9 +152,71 @@ fn a_kept_data_disk_leaves_the_firmware_state_to_the_vm_that_takes_the_first_dis
             taken.kept_from = Some(old.id);
             let mut heir = first_start(vec![taken]);
             heir.spec = heir.spec.edit(|fields| fields.tpm = true).unwrap();
+            take_over_firmware(&host, &heir).await;
             check(&host, &heir, vars(heir.id), text).await;
             host.ensure_tpm_state(&heir).await.unwrap();
             assert_eq!(key(heir.id).exists(), has_key, "{name}");
         }
+    });
+}
+
+#[test]
+fn kept_firmware_state_is_taken_from_another_pool_and_needs_no_pool_after_that_one() {
+    at_a_place(async |place| {
+        let host = host(&place).await;
+        let (name, directory) = (PoolName::new("other").unwrap(), place.directory.join("pools/other"));
+        let old = first_start(vec![disk("root")]);
+        let state = directory.join(format!("tpm.{}.state", old.id));
+        fs::create_dir_all(&state).unwrap();
+        fs::write(state.join("tpm2-00.permall"), "secret").unwrap();
+        fs::write(directory.join(Volume::uefi_vars_file(old.id)), "entry").unwrap();
+        let mut pools = host.config.pools.clone();
+        let other = LocalPool {
+            directory,
+            is_shared: false,
+            ceph: None,
+        };
+        let (dead, dead_directory) = (PoolName::new("dead").unwrap(), place.directory.join("pools/dead"));
+        let dead_pool = LocalPool {
+            directory: dead_directory.clone(),
+            ..other.clone()
+        };
+        pools.extend([(name.clone(), other), (dead.clone(), dead_pool)]);
+        let root = disk("root").own_volume().unwrap();
+        let kept = KeptDisks {
+            vm_name: old.spec.name.clone(),
+            at_ms: 1,
+            options: String::new(),
+            host: None,
+            raw_volumes: BTreeSet::new(),
+            firmware_pools: vec![root.pool.clone(), name, dead],
+            firmware: Some((root, old.spec.firmware_parts())),
+        };
+        place
+            .write(Transaction::new().create(Entry::KeptDisks(old.id, kept)))
+            .await;
+
+        let mut taken = disk("root");
+        taken.kept_from = Some(old.id);
+        let mut heir = first_start(vec![taken]);
+        heir.spec = heir.spec.edit(|fields| fields.tpm = true).unwrap();
+        let refused = host.kept_firmware(&heir).await.unwrap_err().to_string();
+        assert!(refused.contains("pool other is unavailable"), "{refused}");
+
+        host.pools().replace(pools);
+        let _hangs = host.storage.simulate_hang(&dead_directory);
+        // The second time is as after a crash.
+        for _ in 0..2 {
+            take_over_firmware(&host, &heir).await;
+        }
+        check(
+            &host,
+            &heir,
+            place.pool().join(Volume::uefi_vars_file(heir.id)),
+            "entry",
+        )
+        .await;
+        let moved = host.ensure_tpm_state(&heir).await.unwrap().unwrap();
+        assert!(moved.starts_with(place.pool()) && moved.join("tpm2-00.permall").exists() && !state.exists());
     });
 }
