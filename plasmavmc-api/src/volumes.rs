@@ -26,8 +26,8 @@ use crate::{Api, Member, find_optional_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a host may take to remove an image of Ceph, which takes many commands. Less than a client waits.
-const CEPH_DELETE_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long the caretaker of a pool may take to remove a volume, which takes many commands. Less than a client waits.
+const CARETAKER_DELETE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The server of a host.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), Api
         check_unused(view, &request)?;
         host_endpoints(view, "")
     })?;
-    let caretaker = backend.read_view(|view| ceph_caretaker(view, &request.pool));
+    let caretaker = backend.read_view(|view| caretaker_name(view, &request.pool));
     let ask = |address: Address, limit: Duration| {
         let request = request.clone();
         let send = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
@@ -155,9 +155,11 @@ async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), Api
     delete_on_hosts(&request, peers, caretaker, ask).await
 }
 
-/// The name of the host that looks after a pool, if that is a Ceph pool.
-fn ceph_caretaker(view: &ClusterView, pool: &str) -> Option<String> {
-    let pool = PoolName::new(pool).ok().filter(|pool| view.is_ceph_pool(pool))?;
+/// The name of the host that looks after a pool, if it has one.
+fn caretaker_name(view: &ClusterView, pool: &str) -> Option<String> {
+    let pool = PoolName::new(pool)
+        .ok()
+        .filter(|pool| view.pool_capabilities(pool).has_caretaker)?;
     let (_, host, _) = vm_host_addresses(view).find(|(id, ..)| is_caretaker(view, &pool, *id))?;
     Some(host.to_string())
 }
@@ -175,7 +177,7 @@ where
     let mut decided = None;
     if let Some(index) = peers.iter().position(|peer| caretaker.as_ref() == Some(&peer.host)) {
         let peer = peers.remove(index);
-        let answer = ask(peer.address.clone(), CEPH_DELETE_TIMEOUT).await;
+        let answer = ask(peer.address.clone(), CARETAKER_DELETE_TIMEOUT).await;
         if answer.as_ref().is_err_and(|status| status.code() != Code::NotFound) {
             return merge_delete_results(request, once((peer, answer)));
         }
@@ -369,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_host_deletes_an_image_of_ceph_and_only_then_the_others_are_told() {
+    async fn the_caretaker_deletes_a_volume_and_only_then_the_others_are_told() {
         for (code, expected) in [
             (Code::Ok, &["h2:1", "h1:1"][..]),
             (Code::FailedPrecondition, &["h2:1"][..]),

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use plasmavmc_types::{AttemptId, HostId, PoolName, VmId};
 
 use crate::disk_space::{FilesystemSpace, check_replica_space};
-use crate::stored::{CephClient, Entry, Key, RemoteStorage};
+use crate::stored::{CephClient, Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::visible::is_off;
@@ -28,11 +28,6 @@ pub struct NotOwner;
 
 pub fn clients(view: &ClusterView, vm: VmId) -> &[CephClient] {
     view.ceph_clients.get(&vm).map_or(&[], |stored| &stored.value)
-}
-
-pub(crate) fn has_disk(view: &ClusterView, vm: &VmView) -> bool {
-    let mut pools = vm.record.iter().flat_map(|record| record.value.spec().own_pools());
-    pools.any(|pool| matches!(view.remote_storage(&pool), Some(RemoteStorage::Ceph(_))))
 }
 
 /// The QEMUs that may have the disks open: that of the VM, and the destination of its migration.

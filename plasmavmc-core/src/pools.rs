@@ -359,7 +359,8 @@ pub fn is_caretaker(view: &ClusterView, pool: &PoolName, host: HostId) -> bool {
 /// Of the volumes that a deleted VM has left because its host was removed, those that this host has to remove. Other
 /// pools are directories, from which every host removes the files of deleted VMs.
 pub fn abandoned_volumes(view: &ClusterView, host: HostId, left: &BTreeSet<Volume>) -> BTreeSet<Volume> {
-    let is_ours = |volume: &&Volume| view.is_ceph_pool(&volume.pool) && is_caretaker(view, &volume.pool, host);
+    let is_ours =
+        |volume: &&Volume| view.pool_capabilities(&volume.pool).has_caretaker && is_caretaker(view, &volume.pool, host);
     left.iter().filter(is_ours).cloned().collect()
 }
 

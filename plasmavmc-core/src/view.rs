@@ -10,8 +10,9 @@ use plasmavmc_types::{
     BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Device, DeviceReport, DiskCopy, DiskMove,
     DiskMovePhase, Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest,
     ImageName, InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, Nic, NicNetwork,
-    ObservedState, Operation, OperationId, Placement, PoolName, PoolStamps, PortReport, ReplicaRecord, RequestId,
-    RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    ObservedState, Operation, OperationId, Placement, PoolCapabilities, PoolName, PoolStamps, PortReport,
+    ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber,
+    VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -314,8 +315,12 @@ impl ClusterView {
         self.remote_storage(pool).is_some() || heartbeats.any(|it| it.value.facts.shared_pools.contains(pool))
     }
 
-    pub fn is_ceph_pool(&self, pool: &PoolName) -> bool {
-        matches!(self.remote_storage(pool), Some(RemoteStorage::Ceph(_)))
+    /// A pool that the cluster does not manage is a directory.
+    pub fn pool_capabilities(&self, pool: &PoolName) -> PoolCapabilities {
+        match self.remote_storage(pool) {
+            Some(RemoteStorage::Ceph(_)) => PoolCapabilities::CEPH,
+            Some(RemoteStorage::Nfs(_)) | None => PoolCapabilities::DIRECTORY,
+        }
     }
 
     /// What a host has reported about ports in its last heartbeat.

@@ -24,6 +24,7 @@ mod migration;
 mod name;
 mod networks;
 mod operations;
+mod pools;
 mod ports;
 mod reference;
 mod replicas;
@@ -65,6 +66,7 @@ pub use operations::{
     OperationState, OperationStep, PatchPhase, PatchProgress, Progress, ReadinessProbe, RebootPolicy, RepositoryTask,
     Requester, Task, UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
+pub use pools::PoolCapabilities;
 pub use ports::{HostPort, PortPurpose, PortReport, REPLICA_PORTS, VXLAN_PORT, WIREGUARD_PORT};
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};

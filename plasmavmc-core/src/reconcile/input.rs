@@ -226,6 +226,7 @@ impl LocalVmState {
             launch_failure: None,
             is_storage_unresponsive: false,
             silence: None,
+            halted_for_ms: 0,
             disk_space: VmSpaceStatus::Unknown,
             volumes: None,
             failed_changes: None,
@@ -263,7 +264,7 @@ pub struct HostVm {
     /// See [`crate::images::needs_disks_while_off`].
     pub needs_disks_while_off: bool,
     pub has_nfs_disk: bool,
-    pub has_ceph_disk: bool,
+    pub is_fenced_by_blocklist: bool,
     /// The firmware state that comes with the kept disk of a deleted VM.
     pub inherited_firmware: Option<BTreeSet<FirmwarePart>>,
     pub local: LocalVmState,
@@ -393,7 +394,7 @@ impl HostSnapshot {
             let host_vm = HostVm {
                 needs_disks_while_off: crate::images::needs_disks_while_off(view, &stored),
                 has_nfs_disk: !crate::nfs::own_pools(view, &stored).is_empty(),
-                has_ceph_disk: crate::ceph::has_disk(view, &stored),
+                is_fenced_by_blocklist: is_fenced_by_blocklist(view, &stored),
                 inherited_firmware: stored
                     .record
                     .as_ref()
@@ -432,6 +433,11 @@ impl HostSnapshot {
             vms,
         }
     }
+}
+
+fn is_fenced_by_blocklist(view: &ClusterView, vm: &VmView) -> bool {
+    let mut pools = vm.record.iter().flat_map(|record| record.value.spec().own_pools());
+    pools.any(|pool| view.pool_capabilities(&pool).fences_by_blocklist)
 }
 
 /// Gives each VM its unfinished operations, oldest first, and the time of its last failed restart.

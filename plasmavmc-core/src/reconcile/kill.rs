@@ -113,7 +113,7 @@ pub(super) fn lost_storage_reason(placed: &PlacedVm<'_>) -> Option<&'static str>
     if vm.has_nfs_disk && error.ends_with("Input/output error") {
         Some("a write to the NFS server failed, as it does when the host has been cut off from it for too long")
     } else {
-        let is_blocklisted = vm.has_ceph_disk && error.ends_with("transport endpoint shutdown");
+        let is_blocklisted = vm.is_fenced_by_blocklist && error.ends_with("transport endpoint shutdown");
         is_blocklisted.then_some("QEMU was put on Ceph's blocklist")
     }
 }

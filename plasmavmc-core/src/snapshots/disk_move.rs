@@ -59,10 +59,11 @@ pub fn firmware_pools(record: &DiskMove, moved: &VmSpec) -> BTreeSet<PoolName> {
     record.sources.iter().filter_map(left).collect()
 }
 
-/// Whether a move copies the content of the disks instead of their layers, which Ceph does not have.
+/// Whether a move copies the content of the disks instead of their layers, which one of its pools does not have.
 pub fn is_mirrored(view: &ClusterView, record: &DiskMove) -> bool {
     let mut sources = record.sources.iter().filter_map(Disk::own_volume);
-    view.is_ceph_pool(&record.pool) || sources.any(|volume| view.is_ceph_pool(&volume.pool))
+    !view.pool_capabilities(&record.pool).has_layers
+        || sources.any(|volume| !view.pool_capabilities(&volume.pool).has_layers)
 }
 
 /// The move that this host has to complete.

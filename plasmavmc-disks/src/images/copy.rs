@@ -159,7 +159,7 @@ impl ImageManager {
                 continue;
             }
             let to = self.deps.pools.directory(&default);
-            let to = to.filter(|_| default != *pool && self.deps.pools.ceph(&default).is_none());
+            let to = to.filter(|_| default != *pool && self.deps.pools.capabilities(&default).has_volume_files);
             let to = to.ok_or("the host has no directory of that name to take them")?;
             while !file_exists(to.join(volume.as_str())).await? {
                 // Each call waits for some seconds. Only Ceph needs the format.

@@ -346,7 +346,7 @@ impl ImageManager {
         let named = Box::pin(self.publish_or_repair(&pull.pool, converted));
         let image = pull.image(failpoint::IMPORT.wrap(named).await?, published);
         // So that it does not depend on this host. If this fails, the first VM that needs it tries again, and says why.
-        if self.deps.pools.ceph(&pull.pool).is_some() {
+        if !self.deps.pools.capabilities(&pull.pool).has_volume_files {
             let format = if image.iso {
                 plasmavmc_types::DiskFormat::Raw
             } else {

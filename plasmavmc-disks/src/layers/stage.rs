@@ -231,11 +231,13 @@ impl DiskManager {
         self.sweep_pools(false).await;
     }
 
-    /// Without `includes_all`, it leaves a Ceph pool to the host that does this for all.
+    /// Without `includes_all`, it leaves a pool that has a caretaker to that host.
     pub(super) async fn sweep_pools(&self, includes_all: bool) {
         for (pool, place) in self.context.pools().locations() {
-            if !includes_all && self.with_view(|view| view.is_ceph_pool(&pool) && !is_caretaker(view, &pool, self.host))
-            {
+            let is_left_to_another = |view: &ClusterView| {
+                view.pool_capabilities(&pool).has_caretaker && !is_caretaker(view, &pool, self.host)
+            };
+            if !includes_all && self.with_view(is_left_to_another) {
                 continue;
             }
             let swept = async {

@@ -103,7 +103,11 @@ async fn stage_backup(
 ) -> Result<Option<LiveRestore>, ApiError> {
     // An RBD image cannot be an overlay on a backup, so it is written first.
     if let DiskData::Live(restore) = &data
-        && job.with_view(|view| vm.1.own_pools().iter().any(|pool| view.is_ceph_pool(pool)))
+        && job.with_view(|view| {
+            vm.1.own_pools()
+                .iter()
+                .any(|pool| !view.pool_capabilities(pool).has_layers)
+        })
     {
         (data, _) = open_backup(job, (&restore.target, &restore.backup, false)).await?;
         needed_bytes = saved.backup.data_bytes;

@@ -24,7 +24,7 @@ use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, DiskLocation, PoolCapabilities, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
 use tokio::sync::watch;
 
 use crate::pools::identity::{ExpectedPoolIds, PoolError};
@@ -38,6 +38,19 @@ pub struct LocalPool {
     pub is_shared: bool,
     /// Set if the volumes are in Ceph. The directory then has only this host's copies of images and firmware state.
     pub ceph: Option<Ceph>,
+}
+
+impl LocalPool {
+    fn capabilities(&self) -> PoolCapabilities {
+        match self.ceph {
+            Some(_) => PoolCapabilities::CEPH,
+            None => PoolCapabilities::DIRECTORY,
+        }
+    }
+
+    fn is_shared_directory(&self) -> bool {
+        self.is_shared && self.capabilities().has_volume_files
+    }
 }
 
 pub type PoolMap = BTreeMap<PoolName, LocalPool>;
@@ -102,7 +115,7 @@ impl Pools {
     pub fn scan_available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
         let mut present = AvailablePools::default();
         for (name, pool) in self.current().iter() {
-            if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared && pool.ceph.is_none())
+            if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared_directory())
                 && let Err(error) = self.expected_ids.record(name, *id)
             {
                 tracing::warn!(pool = %name, %error, "failed to record the pool ID");
@@ -176,6 +189,13 @@ impl Pools {
         Some(self.current().get(pool)?.directory.clone())
     }
 
+    /// A pool that this host does not have counts as a directory.
+    pub fn capabilities(&self, pool: &PoolName) -> PoolCapabilities {
+        self.current()
+            .get(pool)
+            .map_or(PoolCapabilities::DIRECTORY, LocalPool::capabilities)
+    }
+
     pub fn ceph(&self, pool: &PoolName) -> Option<Ceph> {
         self.current().get(pool)?.ceph.clone()
     }
@@ -215,7 +235,7 @@ impl Pools {
 
     /// Directories that are configured as shared, whether or not the probe has confirmed it.
     pub fn shared(&self) -> impl Iterator<Item = (PoolName, PathBuf)> + use<> {
-        let shared = self.all().filter(|(_, pool)| pool.is_shared && pool.ceph.is_none());
+        let shared = self.all().filter(|(_, pool)| pool.is_shared_directory());
         shared.map(|(name, pool)| (name, pool.directory))
     }
 

@@ -298,11 +298,11 @@ impl InventoryCollector {
         let processor_facts = self.detect_processor(&mut all_warnings).await;
         all_warnings.truncate(MAX_LIST_LEN);
         let is_present = |pool: &&PoolName| present.pools.contains(pool);
-        let in_ceph = present
+        let always_shared = present
             .pools
             .iter()
-            .filter(|pool| self.provisioner.pools().ceph(pool).is_some());
-        let shared_by_all = self.probes.verified_pools().filter(is_present).chain(in_ceph);
+            .filter(|pool| self.provisioner.pools().capabilities(pool).is_always_shared);
+        let shared_by_all = self.probes.verified_pools().filter(is_present).chain(always_shared);
         let HostInfo { bridges, uplink, .. } = detect_links();
         let known = self.pools.local_pools();
         let known: BTreeSet<&PoolName> = known.keys().chain(self.pools.problems.keys()).collect();

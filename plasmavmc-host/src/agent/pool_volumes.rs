@@ -50,7 +50,7 @@ impl PoolVolumes {
     }
 
     /// The volumes in one pool or in all pools, and why those of other pools are missing.
-    /// Unless this host `is_alone` in being asked, one host measures a Ceph pool for all.
+    /// Unless this host `is_alone` in being asked, it leaves measuring to the caretaker of a pool that has one.
     pub async fn list(&self, only: Option<&PoolName>, is_alone: bool) -> (Vec<VolumeInfo>, Vec<VolumeError>) {
         let is_selected = |name: &PoolName| only.is_none_or(|only| only == name);
         let pools = self.drivers.pools.locations().filter(|(name, _)| is_selected(name));
@@ -68,7 +68,7 @@ impl PoolVolumes {
     async fn list_pool(&self, pool: PoolName, is_alone: bool) -> Result<Vec<VolumeInfo>, DriverError> {
         let driver = self.drivers.for_pool(&pool)?;
         let measures = || is_alone || self.cache.read(|view| is_caretaker(view, &pool, self.host));
-        if self.drivers.pools.ceph(&pool).is_some()
+        if self.drivers.pools.capabilities(&pool).has_caretaker
             && measures()
             && let Ok(measured) = timeout(MEASURE_TIMEOUT, driver.list()).await
         {
@@ -89,9 +89,10 @@ impl PoolVolumes {
                 driver.check_unused(&path).await?;
                 return Ok(true);
             }
-            // An image of Ceph whose removal was interrupted cannot be opened, but is still listed and takes space.
+            // A volume on a server can be half removed. It then cannot be opened, but is listed and takes space.
             let is_same = |other: &VolumeInfo| other.vm == vm && other.volume == *volume;
-            Ok(self.drivers.pools.ceph(&volume.pool).is_some() && driver.list_quickly().await?.iter().any(is_same))
+            let is_file = self.drivers.pools.capabilities(&volume.pool).has_volume_files;
+            Ok(!is_file && driver.list_quickly().await?.iter().any(is_same))
         })
         .await
     }

@@ -540,10 +540,12 @@ impl Provisioner {
             _ => {}
         }
         for (location, pool) in self.pools.split_by_pool() {
-            // The directory of a Ceph pool is on this host, and works without Ceph.
-            let is_ceph = pool.locations().any(|(name, _)| pool.ceph(&name).is_some());
+            // A directory without the volumes is on this host, and works without their server.
+            let may_hang = pool
+                .locations()
+                .all(|(name, _)| pool.capabilities(&name).has_volume_files);
             // A thread that accesses hanging storage is blocked, and lost for other work.
-            if !is_ceph && let Err(silence) = self.storage.check_responsive(&[location]).await {
+            if may_hang && let Err(silence) = self.storage.check_responsive(&[location]).await {
                 tracing::warn!(vm = %id, %silence, "failed to remove the files of a deleted VM");
                 continue;
             }

@@ -206,14 +206,14 @@ async fn prepare_hotplug(
             let alone = start.with_only_disks(|disk| disk.name == name)?;
             provisioner.fence_old_writers(start.id, alone.spec.own_pools()).await?;
             let images = provisioner.hotplug_images(&alone).await?;
-            register_ceph_disk(provisioner, machine, &disk, &images).await?;
+            register_connection(provisioner, machine, &disk, &images).await?;
             HotplugCommand::AddDisk { disk, images }
         }
     })
 }
 
-/// Opens a disk that is in Ceph, and stores QEMU's address, before the guest can write to it.
-async fn register_ceph_disk(
+/// Opens a disk whose pool fences by a blocklist, and stores QEMU's address, before the guest can write to it.
+async fn register_connection(
     provisioner: &Provisioner,
     machine: &Machine,
     disk: &Disk,
@@ -223,7 +223,11 @@ async fn register_ceph_disk(
         images: images.to_vec(),
         ..VmResources::default()
     };
-    let Some(volume) = disk.own_volume().filter(|_| resources.ceph(&disk.location).is_some()) else {
+    let pools = provisioner.pools();
+    let Some(volume) = disk
+        .own_volume()
+        .filter(|it| pools.capabilities(&it.pool).fences_by_blocklist)
+    else {
         return Ok(());
     };
     let (qmp, _devices) = machine.borrow_monitor().await?;
