@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{ImageManager, PARTIAL_PREFIX};
 use crate::pools::identity::METADATA_DIR;
 use crate::pools::storage::StorageLocation;
-use crate::pools::{REPLICA_META_PREFIX, replica_meta_name};
+use crate::pools::{REPLICA_META_PREFIX, remove_replica_meta_in, replica_meta_name};
 
 /// How often to look for what a crash left behind.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
@@ -113,7 +113,7 @@ impl ImageManager {
         let cleans = tokio::task::spawn_blocking(move || clean_pool(&directory, &unused, &raw, &cancel));
         let cleans = async {
             let cleaned = cleans.await?;
-            self.remove_orphaned_replica_meta(pool, &location.directory)
+            self.remove_orphaned_replica_meta(&location.directory)
                 .await
                 .and(cleaned)
         };
@@ -123,16 +123,13 @@ impl ImageManager {
         }
     }
 
-    /// A replica loses its metadata last, so a crash can leave that behind when no record leads to it any more.
-    async fn remove_orphaned_replica_meta(&self, pool: &PoolName, directory: &Path) -> io::Result<()> {
-        if self.deps.pools.is_shared(pool) {
-            return Ok(());
-        }
+    /// A VM loses the metadata of its disks last, so a crash can leave that behind when no record leads to it any more.
+    async fn remove_orphaned_replica_meta(&self, directory: &Path) -> io::Result<()> {
         let is_known = |vm: VmId| self.deps.cache.read(|view| view.vms.contains_key(&vm));
         for vm in pool_fs::run(directory, |directory| vms_with_only_replica_meta(&directory)).await? {
             // The cache may lack a new VM.
             if !is_known(vm) && self.store.catch_up().await.is_ok() && !is_known(vm) {
-                pool_fs::run(directory.join(replica_meta_name(vm)), pool_fs::remove_dir_all).await?;
+                pool_fs::run(directory, move |directory| remove_replica_meta_in(&directory, vm)).await?;
             }
         }
         Ok(())

@@ -347,6 +347,14 @@ pub fn replica_meta_name(vm: VmId) -> String {
     format!("{REPLICA_META_PREFIX}{vm}")
 }
 
+/// Removes the directory of [`replica_meta_dir`] from a pool, unless another host has.
+pub fn remove_replica_meta_in(directory: &Path, vm: VmId) -> io::Result<()> {
+    match pool_fs::remove_dir_all(directory.join(replica_meta_name(vm))) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 /// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons. It stays in
 /// its pool when disks are added and removed. May hang with the storage.
 pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {

@@ -561,6 +561,12 @@ fn remove_from_pools(pools: &Pools, id: VmId, delete_disks: bool) {
     if delete_disks {
         pools.remove_vm_files(id);
     }
+    // Kept disks are plain volumes. What fails here is removed by the cleaner of the pool, once they are gone.
+    for (pool, location) in pools.locations() {
+        if let Err(error) = plasmavmc_disks::pools::remove_replica_meta_in(&location.directory, id) {
+            tracing::warn!(%pool, vm = %id, %error, "failed to remove the metadata of a deleted VM's disks");
+        }
+    }
     for (_, pool) in pools.shared() {
         if let Err(error) = claims::remove_all(&pool, id) {
             tracing::warn!(pool = %pool.display(), vm = %id, %error, "failed to remove the claims of a deleted VM");

@@ -139,6 +139,20 @@ fn the_disks_of_a_deleted_vm_go_with_it_unless_they_are_to_stay() {
 }
 
 #[test]
+fn kept_disks_lose_the_directory_with_their_metadata() {
+    at_a_place(async |place| {
+        let provisioner = place.provisioner().await;
+        let vm = VmId::from_uuid(Uuid::new_v4());
+        let [file, metadata] = ["root", ".copy"].map(|name| place.pool().join(format!("{name}.{vm}")));
+        fs::write(&file, "").unwrap();
+        fs::create_dir(&metadata).unwrap();
+        fs::write(metadata.join("root.checksums"), "").unwrap();
+        provisioner.remove_vm_files(vm, false).await;
+        assert!(file.exists() && !metadata.exists());
+    });
+}
+
+#[test]
 fn nothing_is_removed_from_a_pool_that_hangs_until_it_answers() {
     at_a_place(async |place| {
         let provisioner = place.provisioner().await;
