@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::pools::is_caretaker;
+use plasmavmc_core::replicas::record::detached_volumes;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
@@ -152,7 +153,70 @@ async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), Api
         let send = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
         async move { call(&member.tls.client_config, &address, limit, send).await }
     };
-    delete_on_hosts(&request, peers, caretaker, ask).await
+    let (detached, is_name_taken) = backend.read_view(|view| {
+        let parsed = parse_volume_file(&request.pool, &request.name);
+        let is_name_taken = parsed.is_some_and(|(volume, vm)| detached_volumes(view, vm).contains(&volume));
+        (find_detached(view, &request), is_name_taken)
+    });
+    match detached.filter(|_| caretaker.is_none()) {
+        Some((volume, vm_host)) => delete_detached(&request, &volume, is_name_taken, peers, &vm_host, ask).await,
+        None => delete_on_hosts(&request, peers, caretaker, ask).await,
+    }
+}
+
+/// The volume of a request if it was removed from a VM, and the name of that VM's host. The status does not count: the
+/// volume leaves it when that host has deleted its file, which is before the hosts of the replicas are asked.
+pub fn find_detached(view: &ClusterView, request: &DeleteVolumeRequest) -> Option<(Volume, String)> {
+    let (volume, vm) = parse_volume_file(&request.pool, &request.name)?;
+    let stored = view.vms.get(&vm)?;
+    let host = stored.host()?;
+    // The file that a move is writing is in no specification yet.
+    let is_move_target = stored.disk_move().is_some_and(|record| {
+        let mut sources = record.sources.iter().filter_map(|disk| disk.own_volume());
+        record.pool == volume.pool && sources.any(|source| source.volume == volume.volume)
+    });
+    let is_detached = !is_move_target && matches!(owner_of(view, &volume, vm), VolumeOwner::Detached(_));
+    is_detached.then(|| (volume, view.host_name(host)))
+}
+
+/// The VM's host is asked first. Only it knows whether the guest has released the disk, so that the other hosts may close
+/// their replicas of it, and only it can free the name.
+async fn delete_detached<F>(
+    request: &DeleteVolumeRequest,
+    volume: &Volume,
+    is_name_taken: bool,
+    mut peers: Vec<HostEndpoint>,
+    vm_host: &str,
+    ask: impl Fn(Address, Duration) -> F,
+) -> Result<(), ApiError>
+where
+    F: Future<Output = Result<DeleteVolumeResponse, Status>>,
+{
+    let mut first = None;
+    if let Some(index) = peers.iter().position(|peer| peer.host == vm_host) {
+        let peer = peers.remove(index);
+        let answer = ask(peer.address.clone(), RESPONSE_TIMEOUT).await;
+        match answer {
+            Err(status) if status.code() == Code::FailedPrecondition => return Err(status.into()),
+            Err(status) if status.code() != Code::NotFound => {
+                let why = format!(
+                    "host {vm_host} has not confirmed that its VM has released it ({}). Try again later",
+                    status.message()
+                );
+                return Err(not_deletable_error(volume, Code::FailedPrecondition, why));
+            }
+            answer => first = Some((peer, answer)),
+        }
+    }
+    let answers = peers.iter().map(|peer| ask(peer.address.clone(), RESPONSE_TIMEOUT));
+    let answers = join_all(answers).await;
+    match merge_delete_results(request, first.into_iter().chain(peers.into_iter().zip(answers))) {
+        // The file was lost with a host, or moved aside. Only its name was left, which is free now.
+        Err(ApiError::VolumeNotFound { unreachable_hosts, .. }) if is_name_taken && unreachable_hosts.is_empty() => {
+            Ok(())
+        }
+        merged => merged,
+    }
 }
 
 /// The name of the host that looks after a pool, if it has one.
@@ -278,8 +342,9 @@ impl VolumeService for Api {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_store::samples::{short_name, vm_id, vm_record};
-    use plasmavmc_types::{Disk, DiskLocation};
+    use plasmavmc_core::stored::Entry;
+    use plasmavmc_store::samples::{host_id, short_name, vm_id, vm_record};
+    use plasmavmc_types::{Disk, DiskLocation, Placement};
 
     use super::*;
 
@@ -392,6 +457,50 @@ mod tests {
             let deleted = delete_on_hosts(&request, peers, Some("h2".to_owned()), ask).await;
             assert_eq!(deleted.is_ok(), code == Code::Ok);
             assert_eq!(asked.into_inner(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn replicas_of_a_removed_disk_are_deleted_only_after_the_host_of_its_vm_has_agreed() {
+        let (volume, _) = parse_volume_file("default", &format!("data.{}", vm_id(1))).unwrap();
+        for (code, is_name_taken, is_deleted, expected) in [
+            (Code::Ok, true, true, &["h2:1", "h1:1"][..]),
+            (Code::NotFound, true, true, &["h2:1", "h1:1"][..]),
+            (Code::NotFound, false, false, &["h2:1", "h1:1"][..]),
+            (Code::FailedPrecondition, true, false, &["h2:1"][..]),
+            (Code::Unavailable, true, false, &["h2:1"][..]),
+        ] {
+            let peer = |host: &str| HostEndpoint {
+                host: host.to_owned(),
+                address: format!("{host}:1").parse().unwrap(),
+            };
+            let asked = std::cell::RefCell::new(Vec::new());
+            let ask = |address: Address, _: Duration| {
+                asked.borrow_mut().push(address.as_str().to_owned());
+                std::future::ready(match (address.as_str(), code) {
+                    ("h2:1", Code::Ok) => Ok(DeleteVolumeResponse {}),
+                    ("h2:1", code) => Err(Status::new(code, "no")),
+                    _ => Err(Status::not_found("it is not here")),
+                })
+            };
+            let (request, peers) = (DeleteVolumeRequest::default(), vec![peer("h1"), peer("h2")]);
+            let deleted = delete_detached(&request, &volume, is_name_taken, peers, "h2", ask).await;
+            assert_eq!(deleted.is_ok(), is_deleted, "{code:?}");
+            assert_eq!(asked.into_inner(), expected);
+        }
+    }
+
+    #[test]
+    fn a_removed_disk_is_still_detached_when_no_status_names_it() {
+        let mut view = ClusterView::default();
+        view.put(vm_record(1).into(), 1);
+        view.put(Entry::Placement(vm_id(1), Placement::first(host_id(1))), 2);
+        for (volume, expected) in [("data", true), ("uefi-vars", false)] {
+            let request = DeleteVolumeRequest {
+                pool: "nas".to_owned(),
+                name: format!("{volume}.{}", vm_id(1)),
+            };
+            assert_eq!(find_detached(&view, &request).is_some(), expected, "{volume}");
         }
     }
 

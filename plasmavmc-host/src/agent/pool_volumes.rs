@@ -8,6 +8,7 @@ use futures::future::join_all;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_disks::pools::driver::{DriverError, Drivers, VolumeInfo};
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor, StorageUnresponsive};
+use plasmavmc_kvm::storage_daemon;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{HostId, PoolName, VmId, Volume};
 use tokio::sync::mpsc;
@@ -75,6 +76,15 @@ impl PoolVolumes {
             return measured;
         }
         driver.list_quickly().await
+    }
+
+    /// Stops the storage daemon of a disk that was removed from its VM. It would otherwise run until the next resync.
+    pub async fn close_replica(&self, volume: &Volume, vm: VmId) -> Result<(), VolumeError> {
+        let Some(directory) = self.drivers.pools.directory(&volume.pool) else {
+            return Ok(());
+        };
+        let path = directory.join(volume.file_name(vm));
+        Ok(storage_daemon::close_replica(&path).await.map_err(DriverError::from)?)
     }
 
     /// Whether this host has a volume. Refuses one that a QEMU has open.

@@ -158,7 +158,9 @@ pub enum StartError {
     Pool(#[from] PoolError),
     #[error(
         "{volume} not found: {}, which holds data of this VM, is missing. Check that the correct file system is \
-         mounted. If the file is lost, restore it, or specify another volume name to start with a new disk",
+         mounted. If the disk was removed from the VM earlier, its file may be on the host that the VM had then: \
+         remove the disk again, and then migrate the VM to that host, or delete the volume to free its name. If the \
+         file is lost, restore it, or specify another volume name to start with a new disk",
         path.display()
     )]
     VolumeMissing { volume: Volume, path: PathBuf },

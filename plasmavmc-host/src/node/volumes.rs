@@ -1,7 +1,7 @@
 //! Lists and deletes the volumes in the pools of this host.
 
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::volumes::{check_unused, not_deletable_error, not_found, parse_volume_file};
+use plasmavmc_api::volumes::{check_unused, find_detached, not_deletable_error, not_found, parse_volume_file};
 use plasmavmc_core::vms::volumes::is_vm_gone;
 use plasmavmc_kvm::machine::QemuPhase;
 use plasmavmc_proto::api::{DeleteVolumeRequest, ListVolumesRequest, ListVolumesResponse, PoolVolume};
@@ -59,6 +59,11 @@ pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> 
         };
         not_deletable_error(&volume, code, error_chain(&error))
     };
+    local.backend.catch_up().await?;
+    if local.backend.cache.read(|view| find_detached(view, request).is_some()) {
+        // The VM's host is asked first, so no guest writes to this replica any more.
+        volumes.close_replica(&volume, vm).await.map_err(failed)?;
+    }
     if !volumes.has_unopened_volume(&volume, vm).await.map_err(failed)? {
         // Another host that shares the pool may have been quicker.
         volumes.notify_deleted(volume, vm).await;

@@ -298,6 +298,32 @@ fn a_kept_volume_grows_when_it_is_taken_over_and_stays_as_it_is_if_it_is_refused
 }
 
 #[test]
+fn the_names_of_volumes_that_are_deleted_together_are_all_free() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let spec = small_with("db", |fields| fields.disks = vec![disk("root"), disk("a"), disk("b")]);
+        let (vm, _) = place.create(spec).await;
+        place.until_running(vm).await;
+        stop(&place, vm).await;
+        let with_one_disk = |record: &VmRecord| {
+            let spec = record.spec().edit(|fields| fields.disks.truncate(1));
+            record.with_spec(spec.unwrap()).unwrap()
+        };
+        place.want(vm, with_one_disk).await;
+        let volumes = agent.volumes();
+        for name in ["a", "b"] {
+            volumes.notify_deleted(disk(name).own_volume().unwrap(), vm).await;
+        }
+        let has_one = |view: &ClusterView| {
+            let status = &view.vms.get(&vm)?.status.as_ref()?.value;
+            (status.volumes.len() == 1).then_some(())
+        };
+        place.until("one volume", SOON, has_one).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
 fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
     at_a_place(async |place| {
         let agent = place.agent().await;

@@ -57,7 +57,11 @@ impl VmManager {
             let status = &stored.current_status()?.value;
             Some((status.attempt, status.volumes.clone()))
         });
-        let Some((attempt, mut volumes)) = known else { return };
+        let Some((attempt, stored)) = known else { return };
+        // The status may not show the last change yet.
+        let pending = self.entries.get(&vm).and_then(|entry| entry.volumes.clone());
+        let pending = pending.filter(|(changed_in, _)| *changed_in == attempt);
+        let mut volumes = pending.map_or(stored, |(_, volumes)| volumes);
         if volumes.remove(volume) {
             self.entries.entry(vm).or_default().volumes = Some((attempt, volumes));
             self.dirty.insert(vm);

@@ -93,6 +93,27 @@ mod slow {
     use super::*;
 
     #[test]
+    fn what_a_replicated_vm_leaves_on_its_hosts_can_be_deleted() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"
+                create --disk pool=default,size=8M,name=a --disk pool=default,size=8M,name=b --disk pool=default,size=8M,name=c
+                id=$(volumes 1 | tail -1); id=${id##*.}
+                plasmavmc vm update db --replicas 2; plasmavmc vm start db; protected; plasmavmc vm stop db --force; protected
+
+                # The storage daemon of the replica still has this disk open.
+                plasmavmc vm update db --remove b; plasmavmc volume delete default/db-b.$id --yes
+                [[ ! -e ${POOLS[1]}/db-b.$id && ! -e ${POOLS[2]}/db-b.$id ]]
+
+                # The name is free again although the VM has moved, and although the file is lost.
+                plasmavmc vm update db --remove c; plasmavmc vm migrate db h2 --cold; plasmavmc vm start db; protected
+                rm -f ${POOLS[1]}/db-c.$id* ${POOLS[2]}/db-c.$id*; plasmavmc volume delete default/db-c.$id --yes
+                soon plasmavmc vm update db --disk pool=default,size=8M,name=c,volume=db-c
+                soon test -e ${POOLS[2]}/db-c.$id"#;
+            script(cluster, 0, steps).await
+        });
+    }
+
+    #[test]
     fn a_vm_migrates_away_from_a_replica_that_cannot_be_repaired_which_is_then_rebuilt() {
         with_a_witness(async |cluster, _| {
             let steps = r#"
