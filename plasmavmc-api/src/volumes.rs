@@ -68,8 +68,7 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
     backend.catch_up().await?;
     let mut listed = merge_listings(peers.into_iter().zip(answers));
     backend.read_view(|view| {
-        let created_for = |volume: &PoolVolume| parse_volume_file(&volume.pool, &volume.name).map(|(_, vm)| vm);
-        let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.can_see_vm(view, vm));
+        let is_seen = |volume: &PoolVolume| listed_vm(volume).is_some_and(|vm| scope.can_see_vm(view, vm));
         listed.volumes.retain(|volume| !scope.is_limited() || is_seen(volume));
         listed
             .volumes
@@ -79,7 +78,17 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
     Ok(listed)
 }
 
-/// Combines the answers of all hosts. Hosts that share a pool all report its volumes.
+/// The VM that a listed volume was created for.
+fn listed_vm(volume: &PoolVolume) -> Option<VmId> {
+    let parsed = match split_aside_name(&volume.pool, &volume.name) {
+        Some((file, _)) => parse_aside_file(&volume.pool, file),
+        None => parse_volume_file(&volume.pool, &volume.name),
+    };
+    parsed.map(|(_, vm)| vm)
+}
+
+/// Combines the answers of all hosts. Hosts that share a pool all report its volumes. Files that two hosts have moved
+/// aside differ even if they have the same name, so each is listed and deleted as `FILE@HOST`.
 fn merge_listings(
     answers: impl Iterator<Item = (HostEndpoint, Result<ListVolumesResponse, Status>)>,
 ) -> ListVolumesResponse {
@@ -88,7 +97,10 @@ fn merge_listings(
     for (HostEndpoint { host, .. }, answer) in answers {
         match answer {
             Ok(listing) => {
-                for volume in listing.volumes {
+                for mut volume in listing.volumes {
+                    if volume.is_aside {
+                        volume.name = format!("{}@{host}", volume.name);
+                    }
                     let id = (volume.pool.clone(), volume.name.clone());
                     let (disk, size_mb, used_bytes) = (volume.disk.clone(), volume.size_mb, volume.used_bytes);
                     let known = volumes.entry(id).or_insert(volume);
@@ -113,6 +125,14 @@ fn merge_listings(
 
 /// Adds what the store knows about a volume.
 fn annotate_owner(view: &ClusterView, volume: &mut PoolVolume) {
+    if volume.is_aside {
+        let name = listed_vm(volume).and_then(|vm| {
+            let kept = view.kept_disks.get(&vm).map(|kept| &kept.value.vm_name);
+            view.vm_record(vm).map(|record| &record.spec().name).or(kept)
+        });
+        volume.vm = name.map(ToString::to_string).unwrap_or_default();
+        return;
+    }
     let open = std::mem::take(&mut volume.disk);
     let Some((known, created_for)) = parse_volume_file(&volume.pool, &volume.name) else {
         return;
@@ -140,16 +160,34 @@ pub fn parse_volume_file(pool: &str, file: &str) -> Option<(Volume, VmId)> {
     Volume::from_file_name(&PoolName::new(pool).ok()?, file)
 }
 
+/// The same for a file that was moved aside.
+pub fn parse_aside_file(pool: &str, file: &str) -> Option<(Volume, VmId)> {
+    Volume::from_aside_name(&PoolName::new(pool).ok()?, file)
+}
+
+/// The file and the host in the listed name of a file that was moved aside.
+fn split_aside_name<'a>(pool: &str, name: &'a str) -> Option<(&'a str, &'a str)> {
+    let (file, host) = name.split_once('@')?;
+    (!host.is_empty() && parse_aside_file(pool, file).is_some()).then_some((file, host))
+}
+
 async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
     let backend = &member.backend;
     backend.catch_up().await?;
+    let aside = split_aside_name(&request.pool, &request.name);
+    let (file, only_host) = aside.unwrap_or((request.name.as_str(), ""));
     let peers = backend.read_view(|view| {
-        check_unused(view, &request)?;
-        host_endpoints(view, "")
+        if aside.is_none() {
+            check_unused(view, &request)?;
+        }
+        host_endpoints(view, only_host)
     })?;
     let caretaker = backend.read_view(|view| caretaker_name(view, &request.pool));
     let ask = |address: Address, limit: Duration| {
-        let request = request.clone();
+        let request = DeleteVolumeRequest {
+            pool: request.pool.clone(),
+            name: file.to_owned(),
+        };
         let send = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
         async move { call(&member.tls.client_config, &address, limit, send).await }
     };
@@ -381,6 +419,36 @@ mod tests {
         assert_eq!(listed.volumes.len(), 1);
         assert_eq!(listed.volumes[0].hosts, ["h1", "h2"]);
         assert_eq!(listed.missing, ["host h2: a pool hangs", "host h3: it is off"]);
+    }
+
+    #[test]
+    fn files_that_two_hosts_have_moved_aside_are_listed_apart_with_their_vm() {
+        let mut view = ClusterView::default();
+        view.put(vm_record(1).into(), 1);
+        let file = format!("root.{}.aside-1", vm_id(1));
+        let listing = || {
+            let volume = PoolVolume {
+                pool: "default".to_owned(),
+                name: file.clone(),
+                is_aside: true,
+                ..PoolVolume::default()
+            };
+            Ok(ListVolumesResponse {
+                volumes: vec![volume],
+                missing: Vec::new(),
+            })
+        };
+        let listed = merge_listings(answers(vec![("h1", listing()), ("h2", listing())]).into_iter());
+        assert_eq!(listed.volumes.len(), 2);
+        for (mut volume, host) in listed.volumes.into_iter().zip(["h1", "h2"]) {
+            annotate_owner(&view, &mut volume);
+            assert_eq!((volume.vm.as_str(), volume.disk.as_str()), ("vm-1", ""));
+            assert_eq!(split_aside_name("default", &volume.name), Some((file.as_str(), host)));
+        }
+        // Neither a disk nor all hosts can be named in this way.
+        for name in [format!("root.{}@h1", vm_id(1)), format!("{file}@")] {
+            assert_eq!(split_aside_name("default", &name), None);
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "HOST")]
         host: Option<String>,
     },
-    /// Delete unattached volumes
+    /// Delete unattached volumes, and files that were moved aside
     ///
     /// `plasmavmc volume list` shows their names. A VM's disks are deleted with the VM. To delete a
     /// single disk, first detach it with `plasmavmc vm update VM --remove DISK`.

@@ -32,6 +32,8 @@ fn display_name(volume: &PoolVolume) -> &str {
 fn owner_cell(volume: &PoolVolume, now_ms: u64) -> Cell {
     let PoolVolume { vm, disk, .. } = volume;
     match (vm.as_str(), disk.as_str()) {
+        ("", _) if volume.is_aside => Cell::to_styled_cell("moved aside from an unknown VM", CellStyle::Warning),
+        (vm, _) if volume.is_aside => Cell::to_styled_cell(format!("moved aside from {vm}"), CellStyle::Warning),
         ("", _) => Cell::to_styled_cell("unknown", CellStyle::Warning),
         (vm, "") if volume.kept_at_ms > 0 => {
             let ago = age(now_ms, volume.kept_at_ms);
@@ -64,6 +66,10 @@ mod tests {
             volume("web-data", "web", "", 0),
             volume("old-root", "old", "", 1),
             volume("lost", "", "", 0),
+            PoolVolume {
+                is_aside: true,
+                ..volume("web-root", "web", "", 0)
+            },
         ];
         let expected = "
 POOL  NAME           HOST   SIZE  USED  VM
@@ -71,6 +77,7 @@ nas   web-root       h1,h2   10G    3M  web (root)
 nas   web-data.7f3c  h1,h2   10G    3M  removed from web
 nas   old-root.7f3c  h1,h2   10G    3M  kept from old, deleted 3d ago
 nas   lost.7f3c      h1,h2   10G    3M  unknown
+nas   web-root.7f3c  h1,h2   10G    3M  moved aside from web
 ";
         let shown = volumes_table(&volumes, false, 3 * 24 * 3600 * 1000 + 1);
         assert_eq!(shown, expected.trim_matches('\n'));

@@ -105,7 +105,7 @@ impl DiskMover<'_> {
             let volumes = self.disks.driver(source)?.list().await?;
             let own = volumes
                 .iter()
-                .find(|it| it.vm == self.vm && it.volume.matches_location(&source.location));
+                .find(|it| it.vm == self.vm && it.aside_name.is_none() && it.volume.matches_location(&source.location));
             bytes += own.map_or(0, |it| it.used_bytes.min(source.size_mb << 20));
         }
         if let Some(machine) = self.disks.adopted_machine(self.vm)? {

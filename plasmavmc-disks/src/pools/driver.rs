@@ -54,6 +54,8 @@ pub struct VolumeInfo {
     pub volume: Volume,
     /// The VM that it was created for.
     pub vm: VmId,
+    /// The name of its file, if this is a former copy of the volume that was moved aside.
+    pub aside_name: Option<String>,
     /// The size that the guest sees; `None`: it is not known.
     pub size_bytes: Option<u64>,
     /// The space that it takes.

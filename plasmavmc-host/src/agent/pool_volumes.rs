@@ -107,17 +107,28 @@ impl PoolVolumes {
         .await
     }
 
-    /// Removes a volume, unless the caller has stopped waiting. With the last disk of a VM that is gone, its UEFI
-    /// variables and the state of its TPM are removed, too.
-    pub async fn remove(&self, volume: &Volume, vm: VmId, is_vm_deleted: bool) -> Result<(), VolumeError> {
-        let Some(location) = self.drivers.pools.location(&volume.pool) else {
+    /// Whether this host has a file that was moved aside. No QEMU opens one.
+    pub async fn has_aside_file(&self, pool: &PoolName, name: &str) -> Result<bool, VolumeError> {
+        let Some(location) = self.drivers.pools.location(pool) else {
+            return Ok(false);
+        };
+        let path = location.directory.join(name);
+        let driver = self.drivers.for_pool(pool)?;
+        self.run_in_pool(location, driver.exists(&path)).await
+    }
+
+    /// Removes a volume or a file that was moved aside, unless the caller has stopped waiting. With the last of these of a
+    /// VM that is gone, its UEFI variables and the state of its TPM are removed, too.
+    pub async fn remove(&self, pool: &PoolName, name: &str, vm: VmId, is_vm_deleted: bool) -> Result<(), VolumeError> {
+        let Some(location) = self.drivers.pools.location(pool) else {
             return Ok(());
         };
-        let path = location.directory.join(volume.file_name(vm));
-        let driver = self.drivers.for_pool(&volume.pool)?;
+        let path = location.directory.join(name);
+        let driver = self.drivers.for_pool(pool)?;
         self.run_in_pool(location, async {
             driver.remove(&path).await?;
-            let is_disk = |other: &VolumeInfo| other.vm == vm && !other.volume.is_uefi_vars();
+            let is_disk =
+                |other: &VolumeInfo| other.vm == vm && (other.aside_name.is_some() || !other.volume.is_uefi_vars());
             if is_vm_deleted && !driver.list_quickly().await?.iter().any(is_disk) {
                 driver.remove_vm(vm).await?;
             }

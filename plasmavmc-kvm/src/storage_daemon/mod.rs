@@ -115,7 +115,7 @@ fn rename_aside(path: &Path) -> io::Result<PathBuf> {
         }
     }
     Err(io::Error::other(format!(
-        "cannot keep more than {MAX_SET_ASIDE_FILES} diverged replicas of this disk: delete old ones from the pool"
+        "cannot keep more than {MAX_SET_ASIDE_FILES} diverged replicas of this disk: delete old ones in the list of volumes"
     )))
 }
 

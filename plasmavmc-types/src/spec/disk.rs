@@ -370,6 +370,13 @@ impl Volume {
         // Rejects non-canonical spellings of the id.
         (volume.file_name(vm) == name).then_some((volume, vm))
     }
+
+    /// The same for a file that a replica has moved aside: `FILE.aside-N`. The state of a TPM counts as the volume `tpm`.
+    pub fn from_aside_name(pool: &PoolName, name: &str) -> Option<(Self, VmId)> {
+        let (file, number) = name.rsplit_once(".aside-")?;
+        let is_number = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
+        Self::from_file_name(pool, file.strip_suffix(".state").unwrap_or(file)).filter(|_| is_number)
+    }
 }
 
 impl fmt::Display for Volume {
@@ -413,6 +420,24 @@ mod tests {
             &format!("../web-root.{id}"),
         ] {
             assert_eq!(Volume::from_file_name(&pool, other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_was_moved_aside_is_known_by_its_name_and_its_layers_are_not() {
+        let pool = PoolName::new("default").unwrap();
+        let id = "6f1c2d3e-0000-4000-8000-00000000002a";
+        for (name, expected) in [
+            (format!("root.{id}.aside-12"), Some("root")),
+            (format!("tpm.{id}.state.aside-1"), Some("tpm")),
+            (format!("root.{id}"), None),
+            (format!("root.{id}.aside-"), None),
+            (format!("root.{id}.aside-1.layer-7"), None),
+            (format!("root.{id}.aside-1/../x"), None),
+            (format!("../root.{id}.aside-1"), None),
+        ] {
+            let found = Volume::from_aside_name(&pool, &name);
+            assert_eq!(found.as_ref().map(|(it, _)| it.volume.as_str()), expected, "{name}");
         }
     }
 

@@ -364,7 +364,7 @@ impl<'a> World<'a> {
         };
         for volume in listed["volumes"].as_array().into_iter().flatten() {
             let [pool, name] = ["pool", "name"].map(|field| volume[field].as_str().unwrap_or_default());
-            if vm_ids.iter().any(|id| name.ends_with(id)) {
+            if vm_ids.iter().any(|id| name.contains(id.as_str())) {
                 self.record
                     .report(Category::Leftover, "", &format!("a stranded replica: {name}"));
                 self.command("", &format!("volume delete {pool}/{name}"));

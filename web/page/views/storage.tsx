@@ -176,8 +176,12 @@ function PoolCard({ name, definition, done }: { name: string; definition?: PoolD
   );
 }
 
+/** A file that was moved aside must not look like the disk that it once was. */
+const shownName = (volume: PoolVolume) =>
+  volume.isAside ? `${volumeName(volume)}${volume.name.slice(volume.name.indexOf('.aside-'))}` : volumeName(volume);
+
 function User({ volume }: { volume: PoolVolume }) {
-  const { vm, disk, keptAtMs } = volume;
+  const { vm, disk, keptAtMs, isAside } = volume;
   if (disk)
     return (
       <>
@@ -185,9 +189,10 @@ function User({ volume }: { volume: PoolVolume }) {
       </>
     );
   const why = keptAtMs ? `, kept when ${vm} was deleted (${time(keptAtMs)})` : vm && `, was a disk of ${vm}`;
+  const state = isAside ? `moved aside from ${vm || 'an unknown VM'}` : `unused${why}`;
   return (
     <>
-      <State of={[`unused${why}`, 'warn']} /> <div class="muted">File: {volumeName(volume)}</div>
+      <State of={[state, 'warn']} /> <div class="muted">File: {shownName(volume)}</div>
     </>
   );
 }
@@ -196,7 +201,7 @@ function Volumes() {
   const loaded = useLoaded(() => api.volumes.listVolumes({}), [rows.value.length], LIST_EVERY_MS);
   const filter = useSignal('');
   const remove = (volume: PoolVolume) =>
-    confirm(`Delete volume ${volumeName(volume)}?`, 'All data on it is permanently deleted.', 'Delete', () =>
+    confirm(`Delete volume ${shownName(volume)}?`, 'All data on it is permanently deleted.', 'Delete', () =>
       api.volumes.deleteVolume({ pool: volume.pool, name: volume.name }).then(loaded.reload),
     );
   return (
@@ -223,7 +228,7 @@ function Volumes() {
             isAdmin.value &&
             ((volume) =>
               !volume.disk && (
-                <Button kind="danger" label={`Delete ${volumeName(volume)}`} onClick={() => remove(volume)}>
+                <Button kind="danger" label={`Delete ${shownName(volume)}`} onClick={() => remove(volume)}>
                   Delete…
                 </Button>
               )),

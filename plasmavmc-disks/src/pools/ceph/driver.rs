@@ -112,6 +112,7 @@ impl PoolDriver for CephDriver {
             Some(VolumeInfo {
                 volume,
                 vm,
+                aside_name: None,
                 size_bytes: Some(*size_bytes),
                 used_bytes: parts.map(|(.., used_bytes)| used_bytes).sum(),
             })
@@ -127,6 +128,7 @@ impl PoolDriver for CephDriver {
         let unmeasured = |(volume, vm)| VolumeInfo {
             volume,
             vm,
+            aside_name: None,
             size_bytes: None,
             used_bytes: 0,
         };

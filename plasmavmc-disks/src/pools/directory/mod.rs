@@ -3,7 +3,6 @@
 mod replaced;
 
 use std::collections::BTreeSet;
-use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -138,6 +137,10 @@ impl PoolDriver for DirectoryDriver {
     }
 
     async fn remove(&self, volume: &Path) -> Result<()> {
+        let name = volume.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if Volume::from_aside_name(&self.pool, name).is_some() {
+            return self.run_io(volume, remove_aside).await;
+        }
         self.run_io(volume, |volume| {
             layers::remove_if_exists(volume)?;
             layers::sync_parent(volume)?;
@@ -325,22 +328,37 @@ fn scan_volumes(pool: &PoolName, directory: &Path) -> io::Result<Vec<VolumeInfo>
     let mut found = Vec::new();
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
-        let Some((volume, vm)) = Volume::from_file_name(pool, &entry.file_name().to_string_lossy()) else {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let aside = Volume::from_aside_name(pool, &name);
+        let is_aside = aside.is_some();
+        let Some((volume, vm)) = aside.or_else(|| Volume::from_file_name(pool, &name)) else {
             continue;
         };
-        // The file may have been removed in the meantime.
-        let is_file = entry.metadata().as_ref().is_ok_and(Metadata::is_file);
-        let Some(used_bytes) = layers::used_bytes(&entry.path()).ok().filter(|_| is_file) else {
+        // The file may have been removed in the meantime. The state of a TPM is a directory.
+        let is_listed = entry
+            .metadata()
+            .is_ok_and(|it| it.is_file() || (is_aside && it.is_dir()));
+        let Some(used_bytes) = layers::used_bytes(&entry.path()).ok().filter(|_| is_listed) else {
             continue;
         };
         found.push(VolumeInfo {
             volume,
             vm,
+            aside_name: is_aside.then_some(name),
             size_bytes: size_for_display(&entry.path()).ok(),
             used_bytes,
         });
     }
     Ok(found)
+}
+
+/// Removes a file or a directory that was moved aside. It goes after its layers, so that it is listed until all is gone.
+fn remove_aside(path: &Path) -> io::Result<()> {
+    layers::remove_all(path)?;
+    match pool_fs::remove_dir_all(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => layers::sync_parent(path),
+    }
 }
 
 /// The prepared and the replaced files in a pool, with the tags of their jobs.

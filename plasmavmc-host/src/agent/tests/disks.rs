@@ -347,12 +347,27 @@ fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
         let other = place.pool().join(format!("data.{vm}"));
         fs::create_dir(&tpm).unwrap();
         fs::write(&other, "").unwrap();
-        volumes.remove(&volume, vm, true).await.unwrap();
+        let pool = &volume.pool;
+        volumes.remove(pool, &volume.file_name(vm), vm, true).await.unwrap();
         assert!(!volumes.has_unopened_volume(&volume, vm).await.unwrap());
         // The rest of a VM that is gone goes with its last disk.
         assert!(tpm.exists());
-        let last = disk("data").own_volume().unwrap();
-        volumes.remove(&last, vm, true).await.unwrap();
+        // What was moved aside is listed, and goes only when it is asked for.
+        let aside = [format!("data.{vm}.aside-1"), format!("tpm.{vm}.state.aside-1")];
+        let layer = place.pool().join(format!("{}.layer-{:032}", aside[0], 1));
+        fs::write(place.pool().join(&aside[0]), "").unwrap();
+        fs::write(&layer, "").unwrap();
+        fs::create_dir(place.pool().join(&aside[1])).unwrap();
+        volumes.remove(pool, &format!("data.{vm}"), vm, true).await.unwrap();
+        let (found, _) = volumes.list(None, true).await;
+        let mut names: Vec<String> = found.into_iter().map(|it| it.aside_name.unwrap()).collect();
+        names.sort();
+        assert_eq!(names, aside);
+        for name in &aside {
+            assert!(tpm.exists() && volumes.has_aside_file(pool, name).await.unwrap());
+            volumes.remove(pool, name, vm, true).await.unwrap();
+            assert!(!layer.exists() && !place.pool().join(name).exists());
+        }
         assert!(!tpm.exists() && !other.exists());
         agent.stop().await;
     });

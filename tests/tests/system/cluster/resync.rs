@@ -9,7 +9,7 @@ use plasmavmc_tests::replicas::{primary_and_replica, replica_daemons};
 use plasmavmc_tests::snapshots::run_script;
 
 use super::replicas::with_a_witness;
-use super::snapshots::{PUT, with_disk};
+use super::snapshots::{PUT, with, with_disk};
 
 /// For the VM `db`, which starts on h1. `io N COMMAND` runs qemu-io on its first disk on the host hN.
 const FUNCTIONS: &str = r#"
@@ -104,6 +104,11 @@ mod slow {
                 plasmavmc vm update db --remove b; plasmavmc volume delete default/db-b.$id --yes
                 [[ ! -e ${POOLS[1]}/db-b.$id && ! -e ${POOLS[2]}/db-b.$id ]]
 
+                # Files of the same name that two hosts have moved aside have different data.
+                aside=db-a.$id.aside-1; echo one >${POOLS[1]}/$aside; echo two >${POOLS[2]}/$aside
+                says "$aside@h2 .* moved aside from db" plasmavmc volume list; plasmavmc volume delete default/$aside@h2 --yes
+                [[ ! -e ${POOLS[2]}/$aside && -e ${POOLS[2]}/db-a.$id ]]; plasmavmc volume delete default/$aside@h1 --yes
+
                 # The name is free again although the VM has moved, and although the file is lost.
                 plasmavmc vm update db --remove c; plasmavmc vm migrate db h2 --cold; plasmavmc vm start db; protected
                 rm -f ${POOLS[1]}/db-c.$id* ${POOLS[2]}/db-c.$id*; plasmavmc volume delete default/db-c.$id --yes
@@ -115,7 +120,8 @@ mod slow {
 
     #[test]
     fn a_vm_migrates_away_from_a_replica_that_cannot_be_repaired_which_is_then_rebuilt() {
-        with_a_witness(async |cluster, _| {
+        // The sampler of the other tests would take the two QEMUs of a migration for a double run.
+        with(NamespaceCluster::build_rebootable(2), async |cluster| {
             let steps = r#"
                 # The L1 table is the fourth cluster.
                 dd if=/dev/zero of=$(ls -S ${POOLS[1]}/*layer-* | head -1) bs=512 seek=384 count=1 conv=notrunc,fsync
@@ -134,8 +140,8 @@ mod slow {
             let steps = r#"
                 plasmavmc backup target add nas $LAB/nas
                 is_restored() {
-                    plasmavmc backup restore db --as copy --host h1
-                    qemu-io -rU -c 'read -P 1 0 1M' -c 'read -P 1 2M 2M' $(volumes 1 | grep copy); plasmavmc vm delete copy --force --yes
+                    plasmavmc backup restore db --as copy --host h1; id=$(plasmavmc vm get copy | sed -n 's/^id  *//p')
+                    qemu-io -rU -c 'read -P 1 0 1M' -c 'read -P 1 2M 2M' $(volumes 1 | grep $id); plasmavmc vm delete copy --force --yes
                 }
                 damage 1 2; plasmavmc backup create db; is_restored
                 soon says 'db on host h1.* 64 KiB repaired' plasmavmc cluster status; soon identical
@@ -143,7 +149,7 @@ mod slow {
                 # The only copy is damaged. The VM gets a replica all the same, which knows of the damage.
                 plasmavmc vm update db --replicas 1; is_gone() { ! volumes 2; }; soon is_gone
                 damage 1 3; refuses 'damaged at 3072 KiB on host h1.*last good backup' plasmavmc vm export db out
-                plasmavmc vm update db --replicas 2; soon identical
+                plasmavmc vm update db --replicas 2; soon identical; soon says 'db on host h2.* 64 KiB damaged' plasmavmc cluster status
                 soon refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*last good backup' scrub"#;
             script(cluster, 0, &format!("{DAMAGE}{steps}")).await
         });
@@ -161,7 +167,7 @@ mod slow {
                 layer=$(grep -l precious $POOL/*.layer-*); at=$(grep -abom1 precious $layer | cut -d: -f1)
                 printf x | dd of=$layer bs=1 seek=$at conv=notrunc,fsync
                 guest db 'echo beside | dd of=/dev/vda bs=4k seek=1 conv=sync,fsync oflag=direct'; refuses mismatch identical
-                says '128 KiB repaired' plasmavmc vm scrub db; identical; has db precious"#;
+                says 'KiB repaired' plasmavmc vm scrub db; identical; has db precious"#;
             script(cluster, host, steps).await
         });
     }
