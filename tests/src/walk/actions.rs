@@ -1,14 +1,19 @@
 //! What a user can do with a VM, as commands of the CLI.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use clap::ValueEnum;
 use plasmavmc_proto::api::Vm;
 use plasmavmc_proto::api::vm::State;
+use plasmavmc_tiny::Stamp;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
+use super::disks::{Phase, has_mark};
 use super::judge::{affinity, disk_names, first_pool, is_about};
 use super::lane::{Lane, Step};
-use super::ledger::Contents;
+use super::ledger::{Contents, Violation};
 use super::record::Category;
 use super::world::{DISK_SIZE, Kind, Outcome};
 
@@ -63,6 +68,18 @@ impl Action {
             }
             _ => true,
         }
+    }
+
+    /// Whether a VM with a bad copy can take it: it drops no replica, binds the VM to no host, and verifies what it copies.
+    pub fn keeps_replicas(self) -> bool {
+        matches!(
+            self,
+            Self::Start | Self::Stop | Self::Reboot | Self::Reset | Self::Pause | Self::Resume | Self::Rest
+        ) || matches!(self, Self::Update | Self::Apply | Self::Migrate | Self::MigrateCold)
+            || matches!(
+                self,
+                Self::Snapshot | Self::DeleteSnapshot | Self::Backup | Self::Scrub | Self::Export
+            )
     }
 
     /// Whether it may give the VM a new guest.
@@ -204,7 +221,9 @@ impl Lane<'_> {
 
     pub fn create(&mut self) -> Step {
         // Only what is in the page cache can be lost by a missing flush.
-        let cache = self.one_of(&["none", "writeback"]);
+        let caches = ["none", "writeback", "none,aio=threads", "writeback,aio=threads"];
+        // Only without io_uring can the flushes of a QEMU be made to fail.
+        let cache = self.one_of(&caches[..if self.walk.options.without_disk_faults { 2 } else { 4 }]);
         let (name, (disks, flags)) = (self.subject.name.clone(), self.subject.kind.flags(cache));
         disks.iter().for_each(|disk| self.subject.ledger.add_disk(disk));
         let stopped = self.one_of(&["", "", "", "", "--stopped"]);
@@ -265,8 +284,11 @@ impl Lane<'_> {
     }
 
     fn relate(&mut self, name: &str) -> Step {
-        let vms = self.walk.world.read(async |client| client.list_vms().await);
-        let others = vms.into_iter().flatten().flatten().filter(|other| other.name != name);
+        let walk = self.walk;
+        let vms = walk.world.read(async |client| client.list_vms().await);
+        // A VM with a bad copy has to stay free to move.
+        let is_candidate = |other: &Vm| other.name != name && walk.phase(&other.id) == Phase::Healed;
+        let others = vms.into_iter().flatten().flatten().filter(is_candidate);
         let flag = self.one_of(&[
             "--apart-from",
             "--apart-from",
@@ -374,12 +396,9 @@ impl Lane<'_> {
     fn back_up(&mut self, name: &str) -> Step {
         let outcome = self.act(&format!("backup create {name}"))?;
         if let Outcome::Done(operation) = &outcome {
-            let id = operation["step"]
-                .as_str()
-                .and_then(|it| it.strip_prefix("backup ")?.split(':').next());
-            let id = id.ok_or_else(|| (Category::Failed, format!("the backup has no ID: {operation}")))?;
+            let id = backup_id(operation)?;
             self.subject.has_unread_backup = true;
-            self.subject.backups.push((id.to_owned(), self.subject.ledger.point()));
+            self.subject.backups.push((id, self.subject.ledger.point()));
         }
         Ok(outcome)
     }
@@ -404,7 +423,7 @@ impl Lane<'_> {
         }
     }
 
-    /// No fault damages data, so a scrub has nothing to repair.
+    /// No fault damages more than one copy.
     fn scrub(&mut self, name: &str) -> Step {
         match self.act(&format!("vm scrub {name}"))? {
             Outcome::Done(it) if !it["step"].as_str().is_some_and(|step| step.contains("no damage")) => {
@@ -416,26 +435,44 @@ impl Lane<'_> {
 
     fn export(&mut self, vm: &Vm) -> Step {
         let name = &vm.name;
-        let broken = |error: std::io::Error| (Category::Crash, format!("reading an export: {error}"));
-        let scratch = tempfile::tempdir_in(self.walk.world.cluster.lab().directory()).map_err(broken)?;
+        let scratch = tempfile::tempdir_in(self.walk.world.cluster.lab().directory()).map_err(unreadable)?;
         let directory = scratch.path().join("export");
         let outcome = self.act(&format!("vm export {name} {}", directory.display()))?;
         if !outcome.is_done() {
             return Ok(outcome);
         }
-        let mut disks = std::collections::BTreeMap::new();
-        for disk in disk_names(vm) {
-            // A disk that was added to a stopped VM does not exist yet.
-            let stamp = match std::fs::read(directory.join(format!("{disk}.raw"))) {
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(plasmavmc_tiny::Stamp::default()),
-                image => plasmavmc_tiny::inspect(&image.map_err(broken)?),
-            };
-            let stamp = stamp.map_err(|it| (Category::WrongPoint, format!("the export of {disk}: {it}")))?;
-            disks.insert(disk, stamp);
-        }
+        let disks = read_export(&directory, vm)?;
         self.subject.ledger.check_same_moment(&disks)?;
         let checked = self.subject.ledger.point().check(&disks);
         checked.map_err(|wrong| (Category::WrongPoint, format!("in the export, {wrong}")))?;
         Ok(outcome)
     }
+}
+
+pub fn backup_id(operation: &serde_json::Value) -> Result<String, Violation> {
+    let id = operation["step"]
+        .as_str()
+        .and_then(|it| it.strip_prefix("backup ")?.split(':').next());
+    id.map(str::to_owned)
+        .ok_or_else(|| (Category::Failed, format!("the backup has no ID: {operation}")))
+}
+
+fn unreadable(error: std::io::Error) -> Violation {
+    (Category::Crash, format!("reading an export: {error}"))
+}
+
+/// The state of each disk in an export of a VM.
+pub fn read_export(directory: &Path, vm: &Vm) -> Result<BTreeMap<String, Stamp>, Violation> {
+    let mut disks = BTreeMap::new();
+    for disk in disk_names(vm) {
+        let stamp = match std::fs::read(directory.join(format!("{disk}.raw"))) {
+            // A disk that was added to a stopped VM does not exist yet.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Stamp::default()),
+            Ok(image) if has_mark(&image) => Err("it has the damage of one copy".to_owned()),
+            image => plasmavmc_tiny::inspect(&image.map_err(unreadable)?).map_err(|it| it.to_string()),
+        };
+        let stamp = stamp.map_err(|it| (Category::WrongPoint, format!("the export of {disk}: {it}")))?;
+        disks.insert(disk, stamp);
+    }
+    Ok(disks)
 }

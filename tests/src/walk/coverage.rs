@@ -89,7 +89,8 @@ fn pairs(counts: &Counts) -> Pairs {
     for action in Action::value_variants() {
         let kinds = Kind::value_variants().iter().filter(|kind| action.suits(**kind));
         missing.extend(kinds.map(|kind| pair(kind, action)));
-        missing.extend(Fault::value_variants().iter().map(|fault| pair(action, fault)));
+        let faults = Fault::value_variants().iter().filter(|fault| fault.suits(*action));
+        missing.extend(faults.map(|fault| pair(action, fault)));
     }
     let all = missing.len();
     missing.retain(|pair| !counts.contains_key(pair));

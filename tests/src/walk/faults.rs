@@ -18,10 +18,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Walk;
 use super::actions::Action;
+use super::disks;
 use super::judge::{has_other_replica, has_to_fail_over, is_recovering};
 use super::record::Category;
 use super::weather::{Activity, pause};
-use super::world::{MEMBERS, World};
+use super::world::MEMBERS;
 
 const STORM: Duration = Duration::from_secs(45);
 /// How long a calm lasts after every lane has seen its VM recover.
@@ -57,19 +58,53 @@ pub enum Fault {
     CephDaemonKilled,
     /// Not a fault, but to the VMs of the host it comes as unasked as one.
     Drain,
+    /// Its free space is just above the limit at which guests are paused, or that at which replicas are dropped.
+    SmallPool,
+    /// This one and the following strike one copy of one VM.
+    FailingWrites,
+    FailingFlushes,
+    DamagedData,
+    DamagedHeader,
+    LostFile,
 }
 
 impl Fault {
-    pub fn all(world: &World<'_>) -> impl Iterator<Item = Self> + use<> {
-        let has_ceph = world.ceph.is_some();
+    pub fn all(walk: &Walk<'_>) -> impl Iterator<Item = Self> + use<> {
+        let has_ceph = walk.world.ceph.is_some();
+        let (without, only) = (walk.options.without_disk_faults, walk.options.only_disk_faults);
         let all = Self::value_variants().iter().copied();
         all.filter(move |fault| has_ceph || *fault != Self::CephDaemonKilled)
+            .filter(move |fault| if fault.is_of_disks() { !without } else { !only })
+    }
+
+    /// Whether it may aim at this action.
+    pub fn suits(self, action: Action) -> bool {
+        match self.leaves_damage() {
+            true => action.keeps_replicas(),
+            false => !self.is_of_disks() || action != Action::Create,
+        }
+    }
+
+    pub fn leaves_damage(self) -> bool {
+        matches!(self, Self::DamagedData | Self::DamagedHeader | Self::LostFile)
+    }
+
+    fn is_of_one_copy(self) -> bool {
+        self.leaves_damage() || matches!(self, Self::FailingWrites | Self::FailingFlushes)
+    }
+
+    /// These have storms of their own, because most other faults could take away the good copy.
+    fn is_of_disks(self) -> bool {
+        self.is_of_one_copy() || self == Self::SmallPool
     }
 
     /// The walk would resume a QEMU that another fault has made its host freeze, and it cannot demand a failover of a
-    /// cluster that has lost more.
+    /// cluster that has lost more. A small pool, or a server that strace slows down, could cost a damaged VM its good copy.
     fn needs_to_be_alone(self) -> bool {
-        matches!(self, Self::DeadHost | Self::Blackout | Self::QemuStopped)
+        matches!(
+            self,
+            Self::DeadHost | Self::Blackout | Self::QemuStopped | Self::SmallPool | Self::FailingFlushes
+        )
     }
 
     fn reboots(self) -> bool {
@@ -133,7 +168,9 @@ impl Director<'_> {
     fn storm(&self, random: &mut StdRng) {
         let (begun, mut idle_since) = (Instant::now(), Instant::now());
         let (mut gap, mut at_once) = (Duration::ZERO, 1);
-        let mut opening = self.choose_opening(random);
+        let options = self.walk.options;
+        let is_of_disks = options.only_disk_faults || (!options.without_disk_faults && random.random_ratio(1, 3));
+        let mut opening = if is_of_disks { None } else { self.choose_opening(random) };
         std::thread::scope(|scope| {
             while begun.elapsed() < STORM && !self.walk.weather.is_over() {
                 pause(POLL_INTERVAL);
@@ -141,7 +178,7 @@ impl Director<'_> {
                     idle_since = Instant::now();
                 }
                 let waited = idle_since.elapsed().checked_sub(gap);
-                let choice = opening.take().or_else(|| self.choose(random, waited?));
+                let choice = opening.take().or_else(|| self.choose(random, waited?, is_of_disks));
                 let Some((fault, host, target)) = choice else {
                     continue;
                 };
@@ -199,7 +236,7 @@ impl Director<'_> {
     }
 
     /// For a while, it waits for an action and a fault that have not met yet.
-    fn choose(&self, random: &mut StdRng, waited: Duration) -> Option<(Fault, usize, Activity)> {
+    fn choose(&self, random: &mut StdRng, waited: Duration, is_of_disks: bool) -> Option<(Fault, usize, Activity)> {
         let active = self.active.lock().clone();
         let mut choices = Vec::new();
         for activity in self.walk.weather.activities() {
@@ -210,7 +247,11 @@ impl Director<'_> {
                 _ => None,
             };
             let host = host.unwrap_or_else(|| random.random_range(0..MEMBERS));
-            for fault in Fault::all(self.walk.world) {
+            if is_of_disks && (activity.hosts.len() < 2 || !activity.hosts.contains(&host)) {
+                continue;
+            }
+            for fault in Fault::all(self.walk).filter(|it| it.is_of_disks() == is_of_disks && it.suits(activity.action))
+            {
                 let is_in_the_way = |&(other, at): &(Fault, usize)| {
                     let is_same_target = (at == host && other.is_of_network() == fault.is_of_network())
                         || (other == fault && fault == Fault::CephDaemonKilled);
@@ -248,7 +289,10 @@ impl Director<'_> {
         if (needs_victims && victims.is_empty()) || (needs_pools && host >= self.walk.world.hosts) {
             return Ok(());
         }
-        self.announce(fault, host, target);
+        let announce = || self.announce(fault, host, target);
+        if !fault.is_of_one_copy() {
+            announce();
+        }
         let other = (host + random.random_range(1..MEMBERS)) % MEMBERS;
         let outcome = match fault {
             Fault::PowerCut => self.without_power(&[host], || pause(hold)),
@@ -279,9 +323,11 @@ impl Director<'_> {
                 self.without_links(links.take(random.random_range(1..=2)).collect(), || pause(hold))
             }
             Fault::SlowLink => self.with_slow_link(host, hold),
-            Fault::FullPool => self.with_full_pools(host, hold),
+            Fault::FullPool => self.with_full_pools(host, 0, hold),
             Fault::CephDaemonKilled => self.without_ceph_daemon(if random.random() { "osd.0" } else { "mon.m1" }, hold),
             Fault::Drain => self.drain(host),
+            Fault::SmallPool => self.with_small_pools(host, hold, random),
+            _ => return disks::strike(self.walk, (fault, host, target), hold, random, announce),
         };
         let name = cluster.host_name(host);
         self.walk.record.note("", "", &format!("{fault:?} on {name} ends"));
@@ -298,6 +344,7 @@ impl Director<'_> {
                 _ if activity.begun == target.begun => true,
                 Fault::Blackout | Fault::CephDaemonKilled => true,
                 Fault::QemuKilled | Fault::QemuStopped => false,
+                _ if fault.is_of_one_copy() => false,
                 _ => activity.hosts.contains(&host),
             };
             if is_hit {
@@ -401,15 +448,24 @@ impl Director<'_> {
         tc("qdisc del dev eth0 root")
     }
 
-    fn with_full_pools(&self, host: usize, hold: Duration) -> Result<()> {
+    /// Guests are paused when less than a tenth of a pool is free, and replicas need an eighth.
+    fn with_small_pools(&self, host: usize, hold: Duration, random: &mut StdRng) -> Result<()> {
+        let space = rustix::fs::statvfs(self.walk.world.cluster.local_pool(host))?;
+        let limit = space.f_blocks * space.f_frsize / if random.random() { 10 } else { 8 };
+        self.with_full_pools(host, limit + random.random_range(0..8_u64 << 20), 2 * hold)
+    }
+
+    fn with_full_pools(&self, host: usize, free_bytes: u64, hold: Duration) -> Result<()> {
         let pools = self.walk.world.cluster.local_pool(host);
         let path = pools.join("filler");
         let filler = File::create(&path)?;
         let (mut length, mut step) = (0, 1 << 30);
         while step >= 4096 {
-            match rustix::fs::fallocate(&filler, FallocateFlags::empty(), length, step) {
-                Ok(()) => length += step,
-                Err(_) => step /= 4,
+            let space = rustix::fs::fstatvfs(&filler)?;
+            let is_wanted = free_bytes == 0 || space.f_bavail * space.f_frsize >= free_bytes + step;
+            match is_wanted && rustix::fs::fallocate(&filler, FallocateFlags::empty(), length, step).is_ok() {
+                true => length += step,
+                false => step /= 4,
             }
         }
         pause(hold);

@@ -8,6 +8,7 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Affinity, ClusterStatus, Operation, Vm};
 
 use super::actions::Action;
+use super::faults::Fault;
 use super::record::Category;
 use super::world::Outcome;
 use crate::lab::ceph::CEPH_POOL;
@@ -146,8 +147,27 @@ pub fn has_other_replica(vm: &Vm) -> bool {
 /// Whether a VM of a dead host could run elsewhere, so that it has to.
 pub fn has_to_fail_over(vm: &Vm, all: &[Vm]) -> bool {
     let has_data = !has_local_disks(vm) || has_other_replica(vm);
-    let is_free = affinity(vm).hosts.is_empty() && !all.iter().any(|other| is_kept_apart(vm, other));
-    vm.power_on && vm.leased && !vm.deleting && has_data && is_free
+    vm.power_on && vm.leased && !vm.deleting && has_data && is_free(vm, all)
+}
+
+fn is_free(vm: &Vm, all: &[Vm]) -> bool {
+    affinity(vm).hosts.is_empty() && !all.iter().any(|other| is_kept_apart(vm, other))
+}
+
+/// Whether it has replicas that are there to stay, and all of them are in sync.
+pub fn is_protected(vm: &Vm) -> bool {
+    let replication = vm.replication.clone().unwrap_or_default();
+    let is_wanted = vm.spec.as_ref().is_some_and(|spec| spec.replicas > 1) && !vm.deleting;
+    is_wanted && replication.in_sync.len() >= replication.hosts.len().max(2) && vm.live_restore.is_none()
+}
+
+/// Whether a protected VM has to get over this fault of one copy without a person.
+pub fn can_heal(fault: Fault, vm: &Vm, all: &[Vm]) -> bool {
+    match fault {
+        // A start after a forced stop drops the replica. Damage that the guest copies up then has nothing to differ from.
+        Fault::DamagedData => matches!(vm.state(), State::Running | State::Paused | State::Migrating),
+        _ => is_free(vm, all) && !is_recovering(vm) && (vm.leased || !vm.power_on),
+    }
 }
 
 /// A VM in a cluster that is whole, and without an operation.

@@ -11,6 +11,7 @@ use rand::seq::IndexedRandom;
 
 use super::Walk;
 use super::actions::Action;
+use super::disks::Phase;
 use super::faults::Fault;
 use super::judge::{self, Observation};
 use super::ledger::{Contents, Event, Ledger, Line, Violation};
@@ -100,6 +101,7 @@ impl<'a> Lane<'a> {
     pub fn run(mut self) {
         let weather = &self.walk.weather;
         while !weather.is_over() {
+            self.wait_for_healing();
             let outcome = self.recover().and_then(|()| self.step());
             weather.set_activity(self.index, None);
             if outcome.is_err() {
@@ -107,9 +109,20 @@ impl<'a> Lane<'a> {
             }
         }
         let _ = weather.wait(|| weather.calm().ok_or_else(String::new));
+        self.wait_for_healing();
         let outcome = self.recover().and_then(|()| self.check_data());
         self.give_up_vm(outcome);
         weather.set_recovered(self.index, u32::MAX);
+    }
+
+    /// The fault that has struck the VM's disks sets the deadline, and reports what is not healed.
+    fn wait_for_healing(&mut self) {
+        while self.walk.phase(&self.subject.id) == Phase::Healing && !self.walk.weather.was_cut_short() {
+            pause(RECOVERY_INTERVAL);
+        }
+        if self.walk.phase(&self.subject.id) == Phase::Unhealed {
+            self.give_up_vm(Ok(()));
+        }
     }
 
     /// Reports a violation, and deletes the VMs of this lane: the model no longer knows what they hold.
@@ -201,8 +214,12 @@ impl<'a> Lane<'a> {
 
     fn choose_action(&mut self, vm: &Vm) -> Action {
         let (coverage, is_storm) = (&self.walk.coverage, self.walk.weather.calm().is_none());
+        let is_struck = self.walk.phase(&vm.id) != Phase::Healed;
         let weight = |action: Action| {
-            let faults = Fault::all(self.walk.world);
+            if is_struck && !action.keeps_replicas() {
+                return 0.0;
+            }
+            let faults = Fault::all(self.walk).filter(|fault| fault.suits(action));
             let new_faults = faults.filter(|fault| is_storm && !coverage.has_met(action, fault));
             // A VM that is deleted at once would meet nothing else.
             let is_new = !coverage.has_met(self.subject.kind, action) && action != Action::Delete;

@@ -4,7 +4,7 @@
 //!   seed ─▶ world      hosts, pools, timings, kinds of VM
 //!           lanes      each drives one VM with the CLI: actions.rs ─▶ lane.rs ─▶ judge.rs
 //!           guests     write and flush all the time:    console.rs ─▶ ledger.rs
-//!           faults     strike while actions run
+//!           faults     strike while actions run; those of a VM's disks are in disks.rs
 //!
 //!   calm ─▶ storm ─▶ all faults end ─▶ every lane sees its VM as it should be ─▶ calm ─▶ ... ─▶ nothing is left
 //! ```
@@ -16,6 +16,7 @@ mod actions;
 mod cheap_key;
 mod console;
 mod coverage;
+mod disks;
 mod faults;
 mod judge;
 mod lane;
@@ -24,6 +25,7 @@ mod record;
 mod weather;
 mod world;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -35,6 +37,7 @@ use rand::{RngExt, SeedableRng};
 use crate::lab::hosts::KEEP_ENV;
 use console::Consoles;
 use coverage::Coverage;
+use disks::Phase;
 use lane::Lane;
 pub use record::Report;
 use record::{Category, Record};
@@ -57,6 +60,12 @@ pub struct Options {
     /// Leave out Ceph, also if the seed draws it
     #[arg(long)]
     pub without_ceph: bool,
+    /// Leave out the storms in which disks fail, rot and lose files
+    #[arg(long)]
+    pub without_disk_faults: bool,
+    /// Make only those storms
+    #[arg(long, conflicts_with = "without_disk_faults")]
+    pub only_disk_faults: bool,
     /// End at the first finding
     #[arg(long)]
     pub fail_fast: bool,
@@ -67,6 +76,7 @@ pub struct Options {
 
 /// What the threads of a walk share.
 struct Walk<'a> {
+    options: &'a Options,
     world: &'a World<'a>,
     weather: Weather,
     consoles: Consoles,
@@ -74,6 +84,8 @@ struct Walk<'a> {
     record: &'a Record,
     /// The IDs of the VMs that were deleted while a host may have been offline.
     deleted_in_storms: Mutex<Vec<String>>,
+    /// By ID, the VMs that a fault of disks has aimed at.
+    phases: Mutex<HashMap<String, Phase>>,
 }
 
 pub fn run(options: &Options) -> Result<Report> {
@@ -92,11 +104,13 @@ pub fn run(options: &Options) -> Result<Report> {
             coverage: Coverage::load(options.coverage.clone())?,
             record: &record,
             deleted_in_storms: Mutex::default(),
+            phases: Mutex::default(),
             world: &world,
+            options,
         };
         let begun = Instant::now();
         // The threads of the walk block on the runtime, to which this one belongs.
-        tokio::task::block_in_place(|| walk.run(options, &mut random));
+        tokio::task::block_in_place(|| walk.run(&mut random));
         let walked = begun.elapsed();
         // A walk that was cut short has VMs in any state.
         if !walk.weather.was_cut_short() {
@@ -114,12 +128,12 @@ pub fn run(options: &Options) -> Result<Report> {
 
 impl Walk<'_> {
     /// Returns when the time is over, all faults have ended, and each lane has deleted its VMs.
-    fn run(&self, options: &Options, random: &mut StdRng) {
+    fn run(&self, random: &mut StdRng) {
         let mut next_random = || StdRng::seed_from_u64(random.random());
         std::thread::scope(|scope| {
             let faults_random = next_random();
             let mut threads = vec![scope.spawn(|| faults::direct(self, faults_random))];
-            for index in 0..options.vms {
+            for index in 0..self.options.vms {
                 let lane = Lane::new(self, index, next_random());
                 threads.push(scope.spawn(|| lane.run()));
             }
@@ -135,7 +149,7 @@ impl Walk<'_> {
                 if std::mem::replace(&mut findings, self.record.findings()) < findings {
                     // Now, in case the walk is interrupted. An error is reported when it ends.
                     let _ = self.record.keep(self.world.cluster.lab().directory());
-                    if options.fail_fast {
+                    if self.options.fail_fast {
                         self.weather.end_now();
                     }
                 }
@@ -154,7 +168,19 @@ impl Walk<'_> {
         self.weather.end_now();
     }
 
+    fn phase(&self, vm_id: &str) -> Phase {
+        self.phases.lock().get(vm_id).copied().unwrap_or(Phase::Healed)
+    }
+
     fn check_nothing_is_left(&self) {
+        if let Err(error) = self
+            .phases
+            .lock()
+            .keys()
+            .try_for_each(|id| self.world.remove_aside_files(id))
+        {
+            self.report(Category::Crash, "", &format!("{error:#}"));
+        }
         self.world.delete_stranded_replicas(&self.deleted_in_storms.lock());
         if let Err(left) = self.weather.wait(|| self.world.check_empty()) {
             self.report(Category::Leftover, "", &format!("after all VMs were deleted: {left}"));

@@ -23,6 +23,7 @@ use crate::lab::hosts::HostDiskKind;
 
 pub const MEMBERS: usize = 3;
 pub const DISK_SIZE: &str = "16M";
+pub const LOCAL_POOLS: [&str; 2] = ["default", SPARE_POOL];
 const POOLS_BYTES: u64 = 4 << 30;
 const STORE_BYTES: u64 = 2 << 30;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -195,7 +196,7 @@ pub fn build() -> Result<NamespaceCluster> {
         host.make_volatile(&directory.join("pools"), POOLS_BYTES)?;
         host.make_volatile(&directory.join("chainfire"), STORE_BYTES)?;
         let pools = host.volatile_from_outside().context("the host is off")?;
-        for pool in ["default", SPARE_POOL] {
+        for pool in LOCAL_POOLS {
             std::fs::create_dir(pools.join(pool))?;
         }
     }
@@ -370,6 +371,23 @@ impl<'a> World<'a> {
                 self.command("", &format!("volume delete {pool}/{name}"));
             }
         }
+    }
+
+    /// The files of a replica that was given up stay, for the user to delete.
+    pub fn remove_aside_files(&self, vm_id: &str) -> Result<()> {
+        for host in 0..self.hosts {
+            for pool in LOCAL_POOLS {
+                let entries = std::fs::read_dir(self.cluster.local_pool(host).join(pool))?;
+                for path in entries.flatten().map(|entry| entry.path()) {
+                    let name = path.to_string_lossy();
+                    if name.contains(vm_id) && name.contains(".aside-") {
+                        // What stays is reported as a leftover. The state of a TPM is a directory.
+                        let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The error lists what is left of VMs.

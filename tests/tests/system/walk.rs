@@ -11,6 +11,8 @@ fn walk(seed: u64, world: &str) {
         minutes: 1.5,
         vms: 4,
         without_ceph: true,
+        without_disk_faults: true,
+        only_disk_faults: false,
         fail_fast: false,
         coverage: None,
     };
