@@ -1,6 +1,6 @@
 //! What the walk expects of the cluster. It does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::problem::Goal;
@@ -50,12 +50,45 @@ pub fn blame(action: Action, outcome: &Outcome, was_calm: bool) -> Option<Catego
         Outcome::Refused(error) => (!may_be_refused(action, &error.reason)).then_some(Category::Refused),
         // It has checked what was in sync, and says which replica was not.
         Outcome::Failed(error) if error.reason == "SCRUB_INCOMPLETE" => None,
-        // The other VM has moved meanwhile, or has just got that rule.
-        Outcome::Failed(error) if error.message.contains("anti-affinity rule with VM") => None,
         // Only the VM's host can tell, so its refusal is a failed operation.
         Outcome::Failed(error) if error.message.contains("gets a replica only after a restart") => None,
         Outcome::Failed(_) | Outcome::Unanswered(_) => Some(Category::Failed),
     }
+}
+
+/// What makes a VM stand in the way of others.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Place {
+    host: String,
+    incarnation: u64,
+    power_on: bool,
+    apart_from: Vec<String>,
+}
+
+/// By the name of the VM. Those that are moving or starting have none.
+pub type Places = BTreeMap<String, Place>;
+
+pub fn places(vms: &[Vm], open: &[Operation]) -> Places {
+    let is_moving = |vm: &Vm| open.iter().any(|it| it.kind == "migrate" && is_about(it, &vm.name));
+    let place = |vm: &Vm| Place {
+        host: vm.host.clone(),
+        incarnation: vm.incarnation,
+        power_on: vm.power_on,
+        apart_from: affinity(vm).apart_from,
+    };
+    let settled = vms.iter().filter(|vm| !is_recovering(vm) && !is_moving(vm));
+    settled.map(|vm| (vm.name.clone(), place(vm))).collect()
+}
+
+/// Whether it has failed on a rule with another VM that was moved, was started or had its rules changed meanwhile.
+/// Otherwise it should have been refused beforehand.
+pub fn is_overtaken(outcome: &Outcome, before: &Places, after: impl Fn() -> Places) -> bool {
+    let Outcome::Failed(error) = outcome else { return false };
+    error.message.split("anti-affinity rule with VM ").skip(1).any(|rest| {
+        let is_of_name = |it: &char| it.is_ascii_alphanumeric() || *it == '-';
+        let name: String = rest.chars().take_while(is_of_name).collect();
+        before.get(&name).is_none_or(|place| after().get(&name) != Some(place))
+    })
 }
 
 /// Whether it has failed because a host was out of contact.
@@ -253,6 +286,27 @@ impl Observation<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::walk::world::Error;
+
+    #[test]
+    fn a_rule_excuses_a_failure_only_if_the_vm_that_it_names_has_changed() {
+        let failed = Outcome::Failed(Error {
+            reason: "NO_HOST".to_owned(),
+            message: "h1: anti-affinity rule with VM b1; h2: offline".to_owned(),
+        });
+        let on = |first: &str, second: &str| {
+            let vm = |name: &str, host: &str| Vm {
+                name: name.to_owned(),
+                host: host.to_owned(),
+                ..Vm::default()
+            };
+            places(&[vm("b1", first), vm("b12", second)], &[])
+        };
+        for (first, second, is_excused) in [("h3", "h3", false), ("h3", "h1", false), ("h1", "h3", true)] {
+            assert_eq!(is_overtaken(&failed, &on("h3", "h3"), || on(first, second)), is_excused);
+        }
+        assert_eq!(blame(Action::Migrate, &failed, true), Some(Category::Failed));
+    }
 
     #[test]
     fn only_what_is_listed_as_a_known_issue_is_let_through() {

@@ -13,7 +13,7 @@ use super::Walk;
 use super::actions::Action;
 use super::disks::Phase;
 use super::faults::Fault;
-use super::judge::{self, Observation};
+use super::judge::{self, Observation, Places};
 use super::ledger::{Contents, Event, Ledger, Line, Violation};
 use super::record::Category;
 use super::weather::{Activity, pause};
@@ -250,6 +250,7 @@ impl<'a> Lane<'a> {
     pub fn act(&mut self, command: &str) -> Step {
         let (walk, action) = (self.walk, self.current.0);
         let calm = walk.weather.calm().filter(|calm| *calm == self.recovered);
+        let places = calm.map(|_| self.places()).unwrap_or_default();
         self.announce();
 
         let outcome = walk.world.command(&self.subject.name, command);
@@ -275,7 +276,8 @@ impl<'a> Lane<'a> {
         // A guest releases a disk only while it executes.
         let needs_guest = action == Action::RemoveDisk && (!self.subject.is_steady || self.subject.may_be_paused);
         let is_false_fence = walk.world.has_short_timings && judge::has_lost_contact(&outcome);
-        match judge::blame(action, &outcome, was_calm && !needs_guest && !is_false_fence) {
+        let is_excused = needs_guest || is_false_fence || judge::is_overtaken(&outcome, &places, || self.places());
+        match judge::blame(action, &outcome, was_calm && !is_excused) {
             Some(Category::Failed) if !self.has_same_leader() => {
                 walk.record.note(name, "", "an election explains that")
             }
@@ -283,6 +285,15 @@ impl<'a> Lane<'a> {
             None => {}
         }
         Ok(outcome)
+    }
+
+    /// Empty if no server answers. Every VM may then have moved.
+    fn places(&self) -> Places {
+        let open = self.walk.world.read(async |client| client.open_operations().await);
+        match (self.walk.world.read(async |client| client.list_vms().await), open) {
+            (Ok(Some(vms)), Ok(Some(open))) => judge::places(&vms, &open),
+            _ => Places::new(),
+        }
     }
 
     fn has_same_leader(&self) -> bool {
