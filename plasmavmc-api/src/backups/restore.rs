@@ -268,7 +268,7 @@ fn check_replaceable(
 }
 
 /// The name of the host of a VM, and whether it is online.
-pub fn host_status(view: &ClusterView, vm: VmId) -> (String, bool) {
+fn host_status(view: &ClusterView, vm: VmId) -> (String, bool) {
     let host = view.vms.get(&vm).and_then(|vm| Some(vm.placement.as_ref()?.value.host));
     let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
     let name = host.map(|host| view.host_name(host)).unwrap_or_default();

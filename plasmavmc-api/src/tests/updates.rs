@@ -67,7 +67,7 @@ async fn the_name_and_the_number_of_a_deleted_vm_are_free_while_its_host_is_dead
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_restore_keeps_half_moved_disks_on_a_dead_host() {
+async fn a_user_cannot_keep_half_moved_disks_on_a_dead_host() {
     let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let vm = running(&cluster, "web").await.id.parse().unwrap();
     cluster.stop_hosts();
@@ -87,22 +87,13 @@ async fn only_a_restore_keeps_half_moved_disks_on_a_dead_host() {
             .put(Entry::Session(host, session.value.fenced()))
     });
     cluster.commit_txn(write).await;
-    let delete_keeping = async |is_replaced_by_restore| {
-        let order = VmActionRequest {
-            force_delete: true,
-            keep_disks: true,
-            is_replaced_by_restore,
-            ..VmActionRequest::for_vm(vm, OperationKind::Delete)
-        };
-        run_action(&cluster.backend, order, anonymous(), patient()).await
+    let order = VmActionRequest {
+        force_delete: true,
+        keep_disks: true,
+        ..VmActionRequest::for_vm(vm, OperationKind::Delete)
     };
-    check(
-        delete_keeping(false).await,
-        Code::Aborted,
-        "DISKS_BUSY",
-        "being moved to pool fast",
-    );
-    delete_keeping(true).await.unwrap();
+    let deleted = run_action(&cluster.backend, order, anonymous(), patient()).await;
+    check(deleted, Code::Aborted, "DISKS_BUSY", "being moved to pool fast");
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,22 +4,17 @@
 use std::num::NonZeroU64;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::operations::cancel;
+use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
-use plasmavmc_core::transaction::MAX_OPERATIONS_PER_TXN;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_core::vms::lifecycle::{
-    Rejection, admit_delete, admit_operation, check_not_moving_disks, check_not_restoring, rejection,
-};
-use plasmavmc_core::vms::visible;
-use plasmavmc_core::vms::volumes::must_keep_disks;
-use plasmavmc_core::{migration, plan, snapshots};
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
+use plasmavmc_core::{migration, plan};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, failpoint, new_operation_id};
-use plasmavmc_types::{DiskTask, Operation, OperationId, OperationKind, Task, VmId, VmName, VmRecord, WorkAction};
+use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName};
 use uuid::Uuid;
 
 use crate::backend::Backend;
@@ -41,8 +36,6 @@ pub struct VmActionRequest {
     pub force_delete: bool,
     /// Keep the disks of a deleted VM where they are.
     pub keep_disks: bool,
-    /// A restore replaces the deleted VM, so the kept disks need not be usable.
-    pub is_replaced_by_restore: bool,
     /// Where a migration goes; `None`: to the best host.
     pub destination: Option<String>,
     pub bandwidth_mb: Option<NonZeroU64>,
@@ -53,8 +46,6 @@ pub struct VmActionRequest {
     /// 0: the default.
     pub timeout_s: u32,
     pub wait: bool,
-    /// The job that stops the VM to replace its disks, or starts it again.
-    pub job: Option<OperationId>,
 }
 
 impl VmActionRequest {
@@ -64,14 +55,12 @@ impl VmActionRequest {
             kind,
             force_delete: false,
             keep_disks: false,
-            is_replaced_by_restore: false,
             destination: None,
             bandwidth_mb: None,
             is_cold: false,
             generation: 0,
             timeout_s,
             wait,
-            job: None,
         }
     }
 
@@ -185,35 +174,22 @@ pub fn action_transaction(
         };
         return Ok(*write);
     }
-    let not_found = || ApiError::VmNotFound(order.vm.clone());
-    let vm = view.vms.get(&id).ok_or_else(not_found)?;
-    let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
+    let record = view
+        .vm_record(id)
+        .ok_or_else(|| ApiError::VmNotFound(order.vm.clone()))?;
     let now = record.generation().get();
     if order.generation != 0 && order.generation != now {
         return Err(Rejection::stale_generation(order.generation, now).into());
     }
-    let (open, shown) = (view.open_operations(id), visible::vm(view, heartbeat_ages, id));
-    let mut admission = match order.kind {
-        OperationKind::Delete => admit_delete(order.force_delete, vm, &open, &shown)?,
-        kind => admit_operation(kind, vm, &open, &shown)?,
+    let action = VmAction {
+        force_delete: order.force_delete,
+        keep_disks: order.keep_disks,
+        timeout_s: order.timeout_s,
+        ..VmAction::new(id, order.kind)
     };
+    let mut admission = action.admit(view, heartbeat_ages)?;
     if matches!(order.kind, OperationKind::Restart { .. }) {
         check_restartable(view, id, &record.spec().name)?;
-    }
-    let is_disrupted = |other: &&Operation| order.kind == OperationKind::Delete && copies_from(&other.task, id);
-    let copies: Vec<_> = view.unfinished_operations().filter(is_disrupted).collect();
-    if let Some(copy) = copies.first().filter(|_| !order.force_delete) {
-        let message = format!("VM {} is being copied, cloned or backed up", record.spec().name);
-        return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
-            .blocked_by(copy.id)
-            .into());
-    }
-    if order.keep_disks || (order.kind == OperationKind::Delete && must_keep_disks(vm)) {
-        check_not_restoring(vm)?;
-        if !order.is_replaced_by_restore {
-            check_not_moving_disks(vm)?;
-        }
-        admission.record = admission.record.map(VmRecord::with_disks_kept);
     }
     let mut migration = None;
     if order.kind == OperationKind::Migrate {
@@ -222,30 +198,11 @@ pub fn action_transaction(
         let prepared = migration.insert(migration::prepare_record(&visible, heartbeat_ages, request)?);
         admission.step = migration::first_step_text(view, id, prepared);
     }
-    let mut operation = admission.operation(operation, order.kind, id, record.spec().name.clone(), now_ms);
-    if order.timeout_s > 0 {
-        operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
-    }
-    let mut write = admission.into_transaction(operation);
-    for copy in copies.iter().take(MAX_OPERATIONS_PER_TXN) {
-        write = write.merge(cancel::cancel(&view.operations[&copy.id], None, now_ms)?);
-    }
+    let mut write = action.begin_admitted(view, admission, operation, now_ms)?;
     if let Some(migration) = migration {
         write = migration::begin(write, id, migration);
     }
-    Ok(snapshots::track_stopped_by(view, id, (order.kind, order.job), write)?)
-}
-
-/// Whether a task still needs this VM as the source of a backup, an image or a clone.
-fn copies_from(task: &Task, id: VmId) -> bool {
-    match task {
-        Task::Disks { vm, work, .. } => *vm == id && matches!(work, DiskTask::Backup { .. }),
-        Task::CreateImage { vm, .. } => *vm == id,
-        Task::Workflow(workflow) => workflow.items.iter().any(|item| {
-            !item.state.is_finished() && matches!(item.action, WorkAction::CloneVm { source, .. } if source == id)
-        }),
-        _ => false,
-    }
+    Ok(write)
 }
 
 /// Refuses to restart a VM that could not start again. Only its host can check the files of its disks.

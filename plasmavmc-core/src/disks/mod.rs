@@ -22,11 +22,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{DiskTask, HostId, OperationId, ScrubReport, ShortName, VmId};
 
 use crate::disk_space::FilesystemSpace;
+use crate::operations::replace::pending_rename;
 use crate::replicas::ReplicaSet;
 use crate::snapshots::seals::{SealPurpose, WriteLoad};
 use crate::snapshots::tree::LayerTree;
 use crate::snapshots::{self, VmDisks};
 use crate::view::ClusterView;
+use crate::vms::visible::is_confirmed_stopped;
 
 /// The time between two rounds if nothing changes, and if work had to wait.
 const IDLE_PAUSE_MS: u64 = 60_000;
@@ -53,7 +55,7 @@ pub fn role(view: &ClusterView, vm: VmId, host: HostId) -> Option<Role> {
         let disks = VmDisks::for_vm(view, vm)
             .ok()
             .filter(|it| it.check_not_busy().is_ok())?;
-        if disks.is_off() || disks.is_idle() {
+        if disks.is_idle() || is_confirmed_stopped(stored) {
             Role::Stopped
         } else {
             Role::Running
@@ -69,7 +71,13 @@ pub fn role(view: &ClusterView, vm: VmId, host: HostId) -> Option<Role> {
 
 /// Whether an operation reads layers by their names. They get their checksums meanwhile, and nothing else.
 pub fn has_reader(view: &ClusterView, vm: VmId) -> bool {
-    snapshots::disk_jobs(view, vm).any(|(_, work)| matches!(work, DiskTask::Backup { .. } | DiskTask::Export))
+    readers(view, vm).next().is_some()
+}
+
+fn readers(view: &ClusterView, vm: VmId) -> impl Iterator<Item = OperationId> {
+    let jobs =
+        snapshots::disk_jobs(view, vm).filter(|(_, work)| matches!(work, DiskTask::Backup { .. } | DiskTask::Export));
+    jobs.map(|(job, _)| job.id)
 }
 
 /// What an operation, or a server that has died, has left for the owner. It comes before any round.
@@ -94,7 +102,7 @@ pub struct QemuMarks {
 pub fn completions(view: &ClusterView, vm: VmId, host: HostId, qemu: QemuMarks) -> Vec<Completion> {
     let next = if snapshots::disk_move::pending(view, vm, host).is_some() {
         Some(Completion::Move)
-    } else if pending_replacement(view, vm, host).is_some() {
+    } else if pending_rename(view, vm, host).is_some() {
         Some(Completion::Replacement)
     } else {
         let has_move = view.vms.get(&vm).is_some_and(|vm| vm.disk_move().is_some());
@@ -102,13 +110,6 @@ pub fn completions(view: &ClusterView, vm: VmId, host: HostId, qemu: QemuMarks) 
     };
     let thaw = qemu.is_quiesced.then_some(Completion::Thaw);
     thaw.into_iter().chain(next).collect()
-}
-
-/// The job whose staged files this host has to rename.
-pub fn pending_replacement(view: &ClusterView, vm: VmId, host: HostId) -> Option<OperationId> {
-    let vm = view.vms.get(&vm).filter(|vm| vm.involves_host(host))?;
-    vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
-    vm.restore_points.as_ref()?.value.replacing
 }
 
 /// The files of one disk that consists of layers.
@@ -279,8 +280,8 @@ pub struct Owner {
     checkpoints: upkeep::Checkpoints,
     /// Since when each layer has been waiting for the checksums of another host.
     waiting_since_ms: BTreeMap<LayerName, u64>,
-    /// The layers that could not be compared.
-    uncompared: BTreeSet<LayerName>,
+    /// The operations that have begun to read. A comparison must not change what they have verified.
+    reading: BTreeSet<OperationId>,
     scrub: scrub::Scrubber,
 }
 
@@ -293,6 +294,8 @@ struct Round {
     has_sealed: bool,
     merge: Option<Merge>,
     has_released_pins: bool,
+    /// The layers that cannot be compared now.
+    uncompared: BTreeSet<LayerName>,
     /// A failure ends the upkeep of the layers. The scrub goes on: damage may be the cause.
     is_upkeep_over: bool,
     is_scrub_over: bool,
@@ -306,10 +309,14 @@ struct Round {
 impl Owner {
     pub fn begin_round(&mut self, input: &OwnerInput<'_>) {
         self.round = Round::default();
-        // A comparison must not change a layer that a backup has begun to read without one.
-        if !has_reader(input.view, input.vm) {
-            self.uncompared.clear();
-        }
+        self.reading
+            .retain(|job| readers(input.view, input.vm).any(|it| it == *job));
+        self.scrub.forget_replaced_files(input);
+    }
+
+    /// The operations that have waited for [`Self::has_checked_layers`] go on.
+    pub fn release_readers(&mut self, view: &ClusterView, vm: VmId) {
+        self.reading = readers(view, vm).collect();
     }
 
     /// `None`: the round has ended.
@@ -320,7 +327,8 @@ impl Owner {
         if self.round.is_over {
             return None;
         }
-        self.next_upkeep(input).or_else(|| self.next_scrub(input)).or_else(|| {
+        let work = (!self.round.is_postponed).then(|| self.next_upkeep(input).or_else(|| self.next_scrub(input)));
+        work.flatten().or_else(|| {
             self.round.is_over = true;
             let stored = || {
                 let mut points = snapshots::restore_points(input.view, input.vm);
@@ -337,7 +345,7 @@ impl Owner {
         match outcome {
             Outcome::Interrupted => self.end_round(0),
             Outcome::Postponed => {
-                self.end_round(RETRY_PAUSE_MS);
+                self.continue_after(RETRY_PAUSE_MS);
                 self.round.is_postponed = true;
             }
             _ => {}

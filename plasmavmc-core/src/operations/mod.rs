@@ -8,10 +8,12 @@
 //!
 //! Must never: let a host commit for an operation that it no longer owns; leave an operation open for ever (I8).
 
+pub mod action;
 pub mod cancel;
 pub mod environments;
 pub mod patch;
 pub mod plans;
+pub mod replace;
 pub mod shutdown;
 pub mod upgrade;
 pub mod workflow;

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     DesiredPower, Disk, DiskFormat, DiskTask, GuestOs, HostId, LiveRestore, ObservedState, Operation, OperationId,
-    OperationKind, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord, VmSpec,
+    ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord, VmSpec,
 };
 
 use crate::code::Code;
@@ -154,44 +154,6 @@ pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
 /// Whether this is the first online host, which does the work that any single host could do.
 pub fn is_first_online_host(view: &ClusterView, host: HostId) -> bool {
     view.hosts.keys().find(|host| view.open_session_epoch(**host).is_some()) == Some(&host)
-}
-
-/// The VMs that this host must restart, each with the job that stopped it and then died.
-pub fn vms_to_restart(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationId)> {
-    let stopped = |(id, vm): (&VmId, &VmView)| Some((*id, vm.restore_points.as_ref()?.value.stopped_by?));
-    let is_left = |(vm, job): &(VmId, OperationId)| {
-        is_first_online_host(view, host) && disk_jobs(view, *vm).all(|(open, _)| open.id != *job)
-    };
-    view.vms.iter().filter_map(stopped).filter(is_left).collect()
-}
-
-/// Adds the update of [`RestorePoints::stopped_by`] to an operation's transaction. `job` is the requesting job, if any.
-/// A stop or start by anybody else overrides that job.
-pub fn track_stopped_by(
-    view: &ClusterView,
-    vm: VmId,
-    (kind, job): (OperationKind, Option<OperationId>),
-    write: Transaction,
-) -> Result<Transaction, Rejection> {
-    let mut points = restore_points(view, vm);
-    let stopped_by = match kind {
-        OperationKind::Start if job.is_some() && job != points.stopped_by => {
-            return Err(failed_precondition(
-                "OVERRULED",
-                "the VM was stopped or started by another request".to_owned(),
-            ));
-        }
-        OperationKind::Start => None,
-        OperationKind::Stop { .. } => job,
-        _ => points.stopped_by,
-    };
-    if std::mem::replace(&mut points.stopped_by, stopped_by) == stopped_by {
-        return Ok(write);
-    }
-    let seen = view.vms.get(&vm).and_then(|vm| vm.restore_points.as_ref());
-    Ok(write
-        .expect_unchanged(Key::Snapshots(vm), seen)
-        .put(Entry::Snapshots(vm, points)))
 }
 
 fn failed_precondition(reason: &'static str, message: String) -> Rejection {

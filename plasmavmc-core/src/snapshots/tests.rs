@@ -220,36 +220,6 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     assert!(start_blocker(&off.view, vm_id(1)).is_some());
 }
 
-#[test]
-fn one_host_starts_a_vm_again_once_the_job_that_has_stopped_it_is_over() {
-    let left = |state, host| {
-        let work = DiskTask::Revert { snapshot: name("s1") };
-        let mut cluster = with_work(with_disk(Cluster::with_hosts(2), 1, 2), state, work);
-        change(&mut cluster, 1, |points| points.stopped_by = Some(operation_id(1)));
-        vms_to_restart(&cluster.view, host_id(host))
-    };
-    assert_eq!(left(OperationState::Cancelled, 1), [(vm_id(1), operation_id(1))]);
-    assert_eq!(
-        [left(OperationState::Cancelled, 2), left(OperationState::Running, 1)],
-        [[], []]
-    );
-}
-
-#[test]
-fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
-    let (mut view, job) = (with_disk(Cluster::with_hosts(1), 1, 1).view, Some(operation_id(1)));
-    let mut order = |kind, job| {
-        let (write, revision) = (
-            track_stopped_by(&view, vm_id(1), (kind, job), Transaction::new()),
-            view.revision + 1,
-        );
-        write.is_ok_and(|write| write.apply_to(&mut view, revision))
-    };
-    let (stop, start) = (OperationKind::Stop { force: true }, OperationKind::Start);
-    assert!(order(stop, job) && order(start, job) && !order(start, job));
-    assert!(order(stop, job) && order(stop, None) && !order(start, job));
-}
-
 pub fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
     ReplacedDisks {
         live_restore: None,

@@ -20,7 +20,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use plasmavmc_backup_protocol::{CHUNK_BYTES, WorkerRequest};
 use plasmavmc_core::backups::is_temporary_vm;
-use plasmavmc_core::disks::pending_replacement;
+use plasmavmc_core::operations::replace::pending_rename;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_kvm::channel::Listener;
@@ -232,8 +232,7 @@ impl Restorer {
         let Self { disks, vm, .. } = self;
         // A temporary VM reads only what it needs.
         let is_due = |view: &ClusterView| {
-            (!is_temporary_vm(view.vm_record(*vm)?) && pending_replacement(view, *vm, disks.host).is_none())
-                .then_some(())
+            (!is_temporary_vm(view.vm_record(*vm)?) && pending_rename(view, *vm, disks.host).is_none()).then_some(())
         };
         disks.store.wait_for(is_due).await?;
         let spec = disks.spec(*vm)?;

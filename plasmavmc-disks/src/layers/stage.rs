@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use crate::content::DiskWriter;
-use plasmavmc_core::disks::pending_replacement;
+use plasmavmc_core::operations::replace::pending_rename;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{disk_space, snapshots};
@@ -195,7 +195,7 @@ impl DiskManager {
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
         self.sync_cache().await?;
-        let Some(job) = self.with_view(|view| pending_replacement(view, vm, self.host)) else {
+        let Some(job) = self.with_view(|view| pending_rename(view, vm, self.host)) else {
             return Ok(());
         };
         let spec = self.spec(vm)?;
@@ -219,7 +219,7 @@ impl DiskManager {
                 place.remove_unused(disk, &self.trusted_seals(vm)).await?;
             }
         }
-        let is_same = |view: &ClusterView| pending_replacement(view, vm, self.host) == Some(job);
+        let is_same = |view: &ClusterView| pending_rename(view, vm, self.host) == Some(job);
         self.commit_change(|view| {
             Ok(snapshots::edit_restore_points(view, vm, |points| points.replacing = None).filter(|_| is_same(view)))
         })

@@ -4,6 +4,7 @@
 
 mod backups;
 mod disk_move;
+mod replace;
 mod repository;
 mod restore;
 mod scrub;
@@ -15,28 +16,25 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 use plasmavmc_api::backups::rejection_error;
-use plasmavmc_api::caller::Caller;
-use plasmavmc_api::requests::IdempotencyKey;
-use plasmavmc_api::vms::action::{VmActionRequest, run_action};
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_core::backups as plans;
 use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::host_lost_error;
-use plasmavmc_core::snapshots::{expire_replaced_disks, vms_to_restart};
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::operations::replace::Replacement;
+use plasmavmc_core::snapshots::expire_replaced_disks;
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
-use plasmavmc_store::{RunningOperation, Transaction, new_operation_id};
-use plasmavmc_types::{DiskTask, OperationId, OperationKind, RepositoryTask, Role, Task, VmId};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use plasmavmc_store::{RunningOperation, Transaction, failpoint, new_operation_id};
+use plasmavmc_types::{DiskTask, OperationId, RepositoryTask, Task};
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::layers::DiskManager;
 
 /// How often plans are looked at.
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(1);
-
-/// For a forced stop, or the beginning of a start.
-const VM_ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An operation on disks or a repository that this host runs. Clones share it.
 #[derive(Debug, Clone)]
@@ -93,30 +91,21 @@ pub async fn run(job: DiskJob, task: Task) {
     let _ = job.run(execute_task(&job, &task)).await;
 }
 
-/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`plasmavmc_core::snapshots::track_stopped_by`].
-pub async fn request_vm_action(
+/// Stores the lifecycle operation that `begin` makes from its id and the time, and does not wait for it.
+async fn begin_lifecycle_operation(
     backend: &Backend,
-    vm: VmId,
-    kind: OperationKind,
-    job: Option<OperationId>,
+    begin: impl Fn(&ClusterView, &HeartbeatAges, OperationId, u64) -> Result<Transaction, Rejection> + Send + Sync,
 ) -> Result<(), ApiError> {
-    let waits = matches!(kind, OperationKind::Stop { .. });
-    let order = VmActionRequest {
-        force_delete: true,
-        job,
-        ..VmActionRequest::new(vm.to_string(), kind, waits, 0)
+    let (store, id) = (backend.with_failpoint(failpoint::ORDER), new_operation_id());
+    let decide = |view: &ClusterView, heartbeat_ages: &HeartbeatAges| {
+        let write = begin(view, heartbeat_ages, id, wall_ms())?;
+        Ok::<_, ApiError>((Some(write.requested_by(backend.requester.as_ref())), ()))
     };
-    request_as_admin(backend, order).await
+    store.change(decide).await
 }
 
-pub async fn request_as_admin(backend: &Backend, order: VmActionRequest) -> Result<(), ApiError> {
-    let caller = Caller {
-        deadline: Instant::now() + VM_ACTION_TIMEOUT,
-        role: Role::Admin,
-    };
-    run_action(backend, order, IdempotencyKey::new("", "", &())?, caller)
-        .await
-        .map(drop)
+async fn begin_vm_action(backend: &Backend, action: VmAction) -> Result<(), ApiError> {
+    begin_lifecycle_operation(backend, |view, ages, id, now_ms| action.begin(view, ages, id, now_ms)).await
 }
 
 /// Starts the operations that are due in backup plans, and removes what has expired.
@@ -127,9 +116,9 @@ pub async fn run_scheduler(backend: Backend) {
 
     loop {
         ticks.tick().await;
-        for (vm, job) in backend.cache.read(|view| vms_to_restart(view, backend.host)) {
-            if let Err(error) = restore::restart_vm(backend, vm, job).await {
-                tracing::debug!(%vm, %error, "VM restart is still pending");
+        for left in backend.cache.read(|view| Replacement::abandoned(view, backend.host)) {
+            if let Err(error) = replace::take_step(backend, &left).await {
+                tracing::debug!(vm = %left.vm, %error, "VM restart is still pending");
             }
         }
         // What is not deleted in time becomes a problem in the status.
@@ -145,7 +134,7 @@ pub async fn run_scheduler(backend: Backend) {
         }
         let expired_vms = |view: &ClusterView| plans::expired_temporary_vms(view, backend.host, wall_ms());
         for vm in backend.cache.read(expired_vms) {
-            if let Err(error) = request_vm_action(backend, vm, OperationKind::Delete, None).await {
+            if let Err(error) = begin_vm_action(backend, VmAction::forced_delete(vm)).await {
                 tracing::debug!(%vm, %error, "deletion of a temporary VM postponed");
             }
         }

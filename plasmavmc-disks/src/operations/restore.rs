@@ -7,32 +7,30 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::backup_worker::BackupWorker;
-use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, host_status, last_backup};
+use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, last_backup};
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{rejection_error, settings, targets};
-use plasmavmc_api::vms::action::VmActionRequest;
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_backup_protocol::{WorkerFrame, WorkerRequest};
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::action::VmAction;
+use plasmavmc_core::operations::replace::delete_predecessor;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::task;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, FirmwarePart, LiveRestore,
-    ObservedState, OperationId, OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
+    ObservedState, OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
-use super::{DiskJob, repository_error, request_as_admin, request_vm_action, with_notes};
+use super::replace::replace_disks;
+use super::{DiskJob, begin_lifecycle_operation, begin_vm_action, repository_error, with_notes};
 use crate::firmware::parts_of;
 use crate::layers::{DisksError, StagedDisks};
-
-/// From a forced stop until the replica record shows that the VM is off.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
@@ -75,23 +73,6 @@ async fn open_backup(
         problem: None,
     };
     Ok((DiskData::Live(restore), saved))
-}
-
-/// Deletes the VM of a dead host. Reading a backup may have taken hours, so the host may be back.
-async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError> {
-    backend.catch_up().await?;
-    if let (host, true) = backend.cache.read(|view| host_status(view, old)) {
-        let message = format!("host {host} came back online during the restore, so its VM was left unchanged");
-        return Err(rejection_error(Code::FailedPrecondition, "HOST_ALIVE", message));
-    }
-    let deletion = VmActionRequest {
-        force_delete: true,
-        // They are newer than the backup, should their host come back.
-        keep_disks: true,
-        is_replaced_by_restore: true,
-        ..VmActionRequest::new(old.to_string(), OperationKind::Delete, false, 0)
-    };
-    request_as_admin(backend, deletion).await
 }
 
 /// Stages the disks and the firmware state of a backup next to those of a VM.
@@ -145,83 +126,12 @@ pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>)
     })?;
     let live = stage_backup(job, (reader, &saved), (vm, &spec), saved.backup.data_bytes).await?;
     let note = live.as_ref().map(|_| COPY_NOTE.to_owned());
-    let started = replace_disks(job, vm, live, |_| Ok(Vec::new())).await?;
+    let started = replace_disks(job, vm, live).await?;
     let newer = spec
         .writable_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
     let newer = newer.map(|disk| format!("disk {} is not in the backup and was left unchanged", disk.name));
     Ok(with_notes(&started, newer.chain(note)))
-}
-
-/// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
-/// which snapshots these have.
-pub async fn replace_disks(
-    job: &DiskJob,
-    vm: VmId,
-    live: Option<LiveRestore>,
-    snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
-) -> Result<String, ApiError> {
-    job.report_step("replacing disks", 0);
-    let id = job.id;
-    // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
-    job.running.make_irrevocable();
-    let operation = job.clone();
-    let replaces = task::spawn(async move {
-        let (backend, disks) = (operation.backend(), &operation.disks);
-        let decide = |view: &ClusterView| {
-            Ok::<_, ApiError>(
-                disks
-                    .local_disks(view, vm)?
-                    .replace(id, snapshots(view)?, live.clone(), wall_ms()),
-            )
-        };
-        backend.catch_up().await?;
-        let is_on = |view: &ClusterView| Ok::<_, ApiError>(VmDisks::for_vm(view, vm)?.should_run());
-        let was_on = backend.cache.read(|view| decide(view).and_then(|_| is_on(view)))?;
-        let replaced = async {
-            if was_on {
-                request_vm_action(backend, vm, OperationKind::Stop { force: true }, Some(id)).await?;
-            }
-            // If it is not off by then, the commit says so.
-            let _ = timeout(STOP_TIMEOUT, backend.wait_for(|view| decide(view).transpose())).await;
-            operation
-                .commit(|view| decide(view)?.ok_or_else(|| DisksError::VmInTransition.into()))
-                .await?;
-            Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
-        };
-        let replaced = replaced.await;
-        let is_noted = operation.with_view(|view| snapshots::restore_points(view, vm).stopped_by == Some(id));
-        match is_noted {
-            true => replaced
-                .and(restart_vm(backend, vm, id).await)
-                .map(|()| "the VM is restarting"),
-            false => replaced.map(|()| "the VM remains stopped"),
-        }
-    });
-    let started = replaces
-        .await
-        .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
-    let name = job.with_view(|view| view.vm_name(vm));
-    Ok(format!(
-        "{started}; to undo this within a day, revert {name} to snapshot {}",
-        ReplacedDisks::SNAPSHOT_NAME
-    ))
-}
-
-/// Starts a VM that this job has switched off. Unless that is refused for good, a failure leaves it to be tried again.
-pub async fn restart_vm(backend: &Backend, vm: VmId, job: OperationId) -> Result<(), ApiError> {
-    let started = request_vm_action(backend, vm, OperationKind::Start, Some(job)).await;
-    if let Err(ApiError::Rejected(refused)) = &started
-        && refused.code != Code::Aborted
-        && refused.reason != "VM_STOPPING"
-    {
-        let is_noted = |view: &ClusterView| snapshots::restore_points(view, vm).stopped_by == Some(job);
-        let forget = |view: &ClusterView| snapshots::edit_restore_points(view, vm, |points| points.stopped_by = None);
-        backend
-            .change(|view| Ok(forget(view).filter(|_| is_noted(view))))
-            .await?;
-    }
-    started
 }
 
 /// Stores a new VM whose disks the job has prepared on this host.
@@ -248,7 +158,7 @@ pub async fn create_vm(
     .await?;
     job.disks.finish_replacement(vm).await?;
     if start {
-        request_vm_action(backend, vm, OperationKind::Start, None).await?;
+        begin_vm_action(backend, VmAction::new(vm, OperationKind::Start)).await?;
     }
     Ok(())
 }
@@ -276,7 +186,10 @@ async fn create_vm_from_backup(
     .await?;
     notes.extend((is_copied && live.is_some()).then(|| COPY_NOTE.to_owned()));
     if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
-        delete_predecessor(backend, old).await?;
+        begin_lifecycle_operation(backend, |view, ages, id, now_ms| {
+            delete_predecessor(view, ages, old, id, now_ms)
+        })
+        .await?;
     }
     // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
     let record = |view: &ClusterView| {

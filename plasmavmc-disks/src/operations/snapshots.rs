@@ -6,7 +6,7 @@ use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ShortName, Snapshot, VmId};
 
-use super::restore::replace_disks;
+use super::replace::replace_disks;
 use super::{DiskJob, with_notes};
 
 pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
@@ -43,17 +43,11 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
 pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
     if let Some(replaced) = job.with_view(|view| snapshots::replaced_disks(view, vm, name)) {
         job.disks.stage_undo(vm, job.id, &replaced).await?;
-        return replace_disks(job, vm, replaced.live_restore, move |_| Ok(replaced.snapshots.clone())).await;
+        return replace_disks(job, vm, None).await;
     }
     let (_, snapshot) = job.with_view(|view| snapshots::find(view, vm, name))?;
     let newer = job.disks.stage_revert(vm, job.id, &snapshot).await?;
-    // It may be deleted at any time.
-    let name = name.clone();
-    let all_snapshots = move |view: &ClusterView| {
-        snapshots::find(view, vm, &name)?;
-        Ok(snapshots::restore_points(view, vm).snapshots)
-    };
-    let started = replace_disks(job, vm, None, all_snapshots).await?;
+    let started = replace_disks(job, vm, None).await?;
     let newer = newer
         .iter()
         .map(|part| format!("{part} is newer than the snapshot and was left unchanged"));
