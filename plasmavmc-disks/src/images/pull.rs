@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt;
-use plasmavmc_api::ApiError;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::view::ClusterView;
@@ -474,19 +473,6 @@ async fn download(
     });
     let downloaded = downloads.await.map_err(|stopped| file_error(&path, stopped.into()))?;
     Ok(downloaded?)
-}
-
-impl From<PullError> for ApiError {
-    fn from(error: PullError) -> Self {
-        let (code, reason) = match &error {
-            PullError::NoPool(_) => (tonic::Code::NotFound, "POOL_NOT_FOUND"),
-            PullError::InProgress(_) => (tonic::Code::Aborted, "IN_PROGRESS"),
-            PullError::Size { .. } | PullError::Checksum { .. } => (tonic::Code::InvalidArgument, "WRONG_FILE"),
-            _ => (tonic::Code::Unavailable, "NOT_PULLED"),
-        };
-        let message = error_chain(&error);
-        ApiError::Pull { code, reason, message }
-    }
 }
 
 #[cfg(test)]

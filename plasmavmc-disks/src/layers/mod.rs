@@ -27,8 +27,6 @@ mod seal;
 mod stage;
 pub(crate) mod verify;
 
-use plasmavmc_api::ApiError;
-use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::replicas::record;
 use plasmavmc_core::snapshots::{restore_points, seals::TrustedSeals, tree::ACTIVE, tree::LayerTree};
@@ -42,7 +40,7 @@ use std::sync::Arc;
 use crate::content::DiskTools;
 use plasmavmc_core::firmware::MissingFirmware;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{ImageError, layers};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
@@ -51,7 +49,7 @@ use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::storage_daemon::ReplicaError;
-use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, PoolName, Snapshot, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskFormat, HostId, OperationError, OperationId, PoolName, Snapshot, VmId, VmSpec};
 use rustls::ClientConfig;
 
 pub use seal::{SealedDisk, SealedDisks};
@@ -454,16 +452,22 @@ impl DiskManager {
     }
 }
 
-impl From<DisksError> for ApiError {
+impl From<DisksError> for Rejection {
     fn from(error: DisksError) -> Self {
         let (code, reason) = match error {
-            DisksError::Rejected(rejection) => return rejection.into(),
+            DisksError::Rejected(refusal) => return refusal,
             DisksError::VmInTransition => (Code::Aborted, "DISKS_BUSY"),
             DisksError::Damaged(_) => (Code::FailedPrecondition, "DISK_DAMAGED"),
             DisksError::NoSpace(..) => (Code::ResourceExhausted, "NO_SPACE"),
             _ => (Code::FailedPrecondition, "DISKS_FAIL"),
         };
-        rejection_error(code, reason, error_chain(&error))
+        rejection(code, reason, error_chain(&error))
+    }
+}
+
+impl From<DisksError> for OperationError {
+    fn from(error: DisksError) -> Self {
+        Rejection::from(error).into()
     }
 }
 

@@ -11,7 +11,7 @@ use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
-use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
+use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, ShortName, VmId};
 use tokio::time::timeout;
 
 use super::{DiskJob, repository_error};
@@ -26,7 +26,7 @@ pub async fn write_backup(
     vm: VmId,
     target: &ShortName,
     plan: Option<&ShortName>,
-) -> Result<String, ApiError> {
+) -> Result<String, OperationError> {
     let (backend, disks) = (job.backend(), &job.disks);
     let repository = targets::repository(backend, target)?;
     let last = job.with_view(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
@@ -117,7 +117,7 @@ async fn send_frame(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) 
     writer.send(&frame, data).await.map_err(repository_error)
 }
 
-async fn send_blocks(job: &DiskJob, mut reader: VerifiedReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
+async fn send_blocks(job: &DiskJob, mut reader: VerifiedReader, writer: &mut BackupWorker) -> Result<(), OperationError> {
     let mut pacer = Pacer::new(&job.disks);
     while let Some((start, block)) = reader.next_block().await? {
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };

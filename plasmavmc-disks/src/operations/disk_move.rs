@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use plasmavmc_api::ApiError;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots::seals::{SMALL_CHANGE_BYTES, SealPurpose};
 use plasmavmc_core::snapshots::{VmDisks, disk_move, is_vm_steady};
 use plasmavmc_core::stored::Key;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::replicas::Replication;
-use plasmavmc_types::{DiskMovePhase, VmId, VmSpec};
+use plasmavmc_types::{DiskMovePhase, OperationError, VmId, VmSpec};
 use tokio::time::timeout;
 
 use super::{DiskJob, with_notes};
@@ -38,7 +37,7 @@ async fn settle(job: &DiskJob, is_met: impl Fn(&ClusterView) -> bool + Sync) {
     .await;
 }
 
-pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
+pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, OperationError> {
     let disks = &job.disks;
     let voters = *job.backend().voters.borrow();
     let (record, was_replicated, moved, placement) = job.with_view(|view| {
@@ -183,7 +182,7 @@ async fn copy_sealed_data(job: &DiskJob, vm: VmId, mover: &DiskMover<'_>) -> Res
     mover.stage_overlays().await
 }
 
-async fn await_completion(job: &DiskJob, vm: VmId) -> Result<(), ApiError> {
+async fn await_completion(job: &DiskJob, vm: VmId) -> Result<(), OperationError> {
     let outcome = |view: &ClusterView| match view
         .vms
         .get(&vm)
@@ -203,5 +202,5 @@ async fn await_completion(job: &DiskJob, vm: VmId) -> Result<(), ApiError> {
     if job.backend().wait_for(outcome).await?.is_err() {
         settle(job, |view| outcome(view) == Some(Ok(()))).await;
     }
-    Ok(job.backend().wait_for(outcome).await?.map_err(stalled)?)
+    job.backend().wait_for(outcome).await?.map_err(stalled)
 }

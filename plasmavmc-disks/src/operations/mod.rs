@@ -28,10 +28,10 @@ use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{RunningOperation, Transaction, failpoint, new_operation_id};
-use plasmavmc_types::{DiskTask, OperationId, RepositoryTask, Task};
+use plasmavmc_types::{DiskTask, OperationError, OperationId, RepositoryTask, Task};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::layers::DiskManager;
+use crate::layers::{DiskManager, DisksError};
 
 /// How often plans are looked at.
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,14 +73,16 @@ impl DiskJob {
 
     pub async fn commit(
         &self,
-        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, OperationError> + Send + Sync,
     ) -> Result<(), ApiError> {
-        self.running.commit(decide).await
+        self.running.commit::<ApiError>(|view| Ok(decide(view)?)).await
     }
 
     /// Does the work, and then removes the files that it has staged and not used.
-    pub async fn run(&self, work: impl Future<Output = Result<String, ApiError>> + Send) -> Result<(), ApiError> {
-        let outcome = self.running.run(work.err_into()).await;
+    pub async fn run(&self, work: impl Future<Output = Result<String, OperationError>> + Send) -> Result<(), ApiError> {
+        // The conversion makes one short line of the message.
+        let work = work.map_err(|error| OperationError::from(ApiError::Failed(error)));
+        let outcome = self.running.run(work).await;
         self.disks.remove_stale_files().await;
         Ok(outcome.map(drop)?)
     }
@@ -161,7 +163,7 @@ async fn start_due_job(backend: &Backend) -> Result<(), ApiError> {
 }
 
 /// Returns a summary of the result for users.
-async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
+async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, OperationError> {
     match task {
         Task::Disks { vm, name, work } => match work {
             DiskTask::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
@@ -186,16 +188,20 @@ async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
             DiskTask::Scrub => scrub::run(job, *vm).await,
             DiskTask::Test { target } => restore::test_backup(job, *vm, target).await,
             // These are run by the RPC that owns their stream.
-            DiskTask::Export | DiskTask::Import => Err(host_lost_error().into()),
+            DiskTask::Export | DiskTask::Import => Err(host_lost_error()),
         },
         Task::Repository { target, work } => repository::prune_or_check(job, target, *work).await,
-        _ => Err(host_lost_error().into()),
+        _ => Err(host_lost_error()),
     }
 }
 
 fn with_notes(outcome: &str, notes: impl IntoIterator<Item = String>) -> String {
     let parts: Vec<String> = std::iter::once(outcome.to_owned()).chain(notes).collect();
     parts.join("; ")
+}
+
+pub fn disks_error(error: DisksError) -> ApiError {
+    ApiError::Rejected(error.into())
 }
 
 pub fn repository_error(error: BackupError) -> ApiError {

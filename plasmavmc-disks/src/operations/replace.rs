@@ -10,7 +10,7 @@ use plasmavmc_store::{failpoint, new_operation_id, task};
 use plasmavmc_types::{LiveRestore, ReplacedDisks, VmId};
 use tokio::time::{Instant, timeout_at};
 
-use super::DiskJob;
+use super::{DiskJob, disks_error};
 
 /// For a forced stop, and from then until the replica record shows that the VM is off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -76,7 +76,11 @@ async fn commit_staged(backend: &Backend, replacement: &Replacement) -> Result<(
 async fn rename_and_restart(job: &DiskJob, replacement: &Replacement) -> Result<&'static str, ApiError> {
     loop {
         match take_step(&job.backend, replacement).await? {
-            Step::Rename => job.disks.finish_replacement(replacement.vm).await?,
+            Step::Rename => job
+                .disks
+                .finish_replacement(replacement.vm)
+                .await
+                .map_err(disks_error)?,
             Step::Start(_) => return Ok("the VM is restarting"),
             _ => return Ok("the VM remains stopped"),
         }

@@ -1,17 +1,16 @@
 //! Prunes and checks a repository.
 
 use crate::backup_worker::BackupWorker;
-use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::targets::repository;
 use plasmavmc_backup_protocol::WorkerRequest;
 use plasmavmc_core::backups;
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{BackupTarget, RepositoryTask, ShortName};
+use plasmavmc_types::{BackupTarget, OperationError, RepositoryTask, ShortName};
 
 use super::{DiskJob, repository_error};
 
-pub async fn prune_or_check(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, ApiError> {
+pub async fn prune_or_check(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, OperationError> {
     let (request, done, problem_prefix) = match work {
         RepositoryTask::Prune => (WorkerRequest::Prune, "unused data pruned", "its pruning"),
         RepositoryTask::Check { reads_data } => {

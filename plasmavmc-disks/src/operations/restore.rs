@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::backup_worker::BackupWorker;
 use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, last_backup};
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
-use plasmavmc_api::backups::{rejection_error, settings, targets};
+use plasmavmc_api::backups::{settings, targets};
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_backup_protocol::{WorkerFrame, WorkerRequest};
 use plasmavmc_core::backups::restored;
@@ -23,7 +23,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, FirmwarePart, LiveRestore,
-    ObservedState, OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
+    ObservedState, OperationError, OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
@@ -81,7 +81,7 @@ async fn stage_backup(
     (mut data, saved): (DiskData, &BackupManifest),
     vm: (VmId, &VmSpec),
     mut needed_bytes: u64,
-) -> Result<Option<LiveRestore>, ApiError> {
+) -> Result<Option<LiveRestore>, OperationError> {
     // An RBD image cannot be an overlay on a backup, so it is written first.
     if let DiskData::Live(restore) = &data
         && job.with_view(|view| {
@@ -113,12 +113,12 @@ async fn stage_backup(
                 job.add_progress(data.len());
             }
             (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await.map(|()| None)?),
-            (other, _) => return Err(repository_error(other.unexpected_error())),
+            (other, _) => return Err(repository_error(other.unexpected_error()).into()),
         }
     }
 }
 
-pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, ApiError> {
+pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, OperationError> {
     let (reader, saved) = open_backup(job, source).await?;
     let spec = job.with_view(|view| {
         let vm_disks = VmDisks::for_vm(view, vm)?;
@@ -141,19 +141,15 @@ pub async fn create_vm(
     predecessor: Option<&ReplacedVm>,
     live: Option<LiveRestore>,
     firmware: &BTreeSet<FirmwarePart>,
-    record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
-) -> Result<(), ApiError> {
+    record: impl Fn(&ClusterView) -> Result<VmRecord, OperationError> + Send + Sync,
+) -> Result<(), OperationError> {
     let (backend, vm) = (job.backend(), job.with_view(&record)?.id());
     let staged_by = (backend.host, job.id);
     job.commit(|view| {
-        Ok(restored::create_restored_vm(
-            view,
-            record(view)?,
-            staged_by,
-            predecessor,
-            live.clone(),
-            firmware,
-        )?)
+        Ok(
+            restored::create_restored_vm(view, record(view)?, staged_by, predecessor, live.clone(), firmware)
+                .map_err(ApiError::from)?,
+        )
     })
     .await?;
     job.disks.finish_replacement(vm).await?;
@@ -169,7 +165,7 @@ async fn create_vm_from_backup(
     opened: (DiskData, &BackupManifest),
     mut vm: VmRestore<'_>,
     start: bool,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Vec<String>, OperationError> {
     let (backend, saved): (&Backend, &BackupManifest) = (job.backend(), opened.1);
     let (with_images, _) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
     backend.read_with_heartbeats(|view, heard| restored::choose_host(view, heard, &with_images, Some(backend.host)))?;
@@ -209,7 +205,7 @@ pub async fn restore_as_new_vm(
     source: BackupSource<'_>,
     start: bool,
     succeeds: bool,
-) -> Result<String, ApiError> {
+) -> Result<String, OperationError> {
     let (reader, saved) = open_backup(job, source).await?;
     let purpose = if succeeds || saved.backup.vm == vm.0 {
         RestoreMode::Original
@@ -229,7 +225,7 @@ pub async fn restore_as_temporary_vm(
     job: &DiskJob,
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
-) -> Result<String, ApiError> {
+) -> Result<String, OperationError> {
     let (reader, saved) = open_backup(job, (target, backup, true)).await?;
     let notes = create_vm_from_backup(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
     let outcome = "the VM is starting without a network and will be deleted after a day";
@@ -237,9 +233,9 @@ pub async fn restore_as_temporary_vm(
 }
 
 /// The VM of the test is deleted once the job has ended, however it ends.
-pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
+pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, OperationError> {
     let backend = job.backend();
-    let failed = |why: String| rejection_error(Code::FailedPrecondition, "NOT_BOOTED", why);
+    let failed = |why: String| Code::FailedPrecondition.error("NOT_BOOTED", why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
     let (reader, saved) = open_backup(job, (target, &last.id, true)).await?;
     if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {
@@ -248,7 +244,8 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
         ));
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
-    let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN]))?;
+    let name =
+        VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN])).map_err(ApiError::from)?;
     let new = VmRestore::new((copy, &name), RestoreMode::Test);
     create_vm_from_backup(job, (reader, &saved), new, true).await?;
     job.report_step(format!("booting the backup as VM {name} without a network"), 0);

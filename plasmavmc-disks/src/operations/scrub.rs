@@ -1,14 +1,13 @@
 //! Asks the hosts of a VM's replicas for a scrub, and collects their results.
 
-use plasmavmc_api::ApiError;
 use plasmavmc_core::images::scrub::extend_outcome;
 use plasmavmc_core::snapshots::{self, VmDisks, scrub};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::VmId;
+use plasmavmc_types::{OperationError, VmId};
 
 use super::{DiskJob, with_notes};
 
-pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
+pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, OperationError> {
     // Images come first, because a layer cannot be opened above an image with a damaged header.
     let (mut findings, mut has_damaged_image) = (Vec::new(), false);
     if let Some(spec) = job.with_view(|view| view.vm_record(vm).map(|record| record.spec().clone())) {

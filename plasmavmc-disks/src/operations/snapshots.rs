@@ -1,15 +1,14 @@
 //! Takes a snapshot, and reverts to one.
 
-use plasmavmc_api::ApiError;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{ShortName, Snapshot, VmId};
+use plasmavmc_types::{OperationError, ShortName, Snapshot, VmId};
 
 use super::replace::replace_disks;
 use super::{DiskJob, with_notes};
 
-pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
+pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, OperationError> {
     job.report_step("taking a snapshot", 0);
     let sealed = job.disks.seal(vm, job.id, SealPurpose::Snapshot).await?;
     let volumes = sealed.disks.values().filter_map(|sealed| sealed.disk.own_volume());
@@ -40,7 +39,7 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
     Ok(messages.join("; "))
 }
 
-pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
+pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, OperationError> {
     if let Some(replaced) = job.with_view(|view| snapshots::replaced_disks(view, vm, name)) {
         job.disks.stage_undo(vm, job.id, &replaced).await?;
         return replace_disks(job, vm, None).await;

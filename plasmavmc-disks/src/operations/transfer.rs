@@ -12,14 +12,14 @@ use plasmavmc_api::{ApiError, Backend, operations};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
-use plasmavmc_types::{DiskTask, Task, VmId};
+use plasmavmc_types::{DiskTask, OperationError, Task, VmId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::DiskJob;
 use super::restore::create_vm;
+use super::{DiskJob, disks_error};
 use crate::firmware::{UEFI_VARS, parts_of};
 use crate::layers::{DiskManager, DisksError};
 
@@ -77,7 +77,7 @@ async fn receive_disks(
     (vm, voters): (VmId, usize),
     (first, mut input): (ImportVmRequest, Streaming<ImportVmRequest>),
     responses: &ResponseSender<ImportVmResponse>,
-) -> Result<String, ApiError> {
+) -> Result<String, OperationError> {
     let admit = |view: &ClusterView| admit_import(view, voters, vm, &first);
     let spec = job.with_view(admit)?.spec().clone();
     let mut staging = job
@@ -125,7 +125,7 @@ pub async fn export_vm(
 ) -> Result<TransferStream<ExportVmResponse>, ApiError> {
     let vm = request.id.parse()?;
     let job = begin_transfer_job(disks, backend, |view| {
-        disks.local_disks(view, vm)?;
+        disks.local_disks(view, vm).map_err(disks_error)?;
         jobs::disk_task(view, vm, DiskTask::Export)
     });
     let (job, (responses, receiver)) = (job.await?, mpsc::channel(4));
@@ -142,7 +142,11 @@ pub async fn export_vm(
     Ok(ReceiverStream::new(receiver).boxed())
 }
 
-async fn send_disks(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmResponse>) -> Result<String, ApiError> {
+async fn send_disks(
+    job: &DiskJob,
+    vm: VmId,
+    responses: &ResponseSender<ExportVmResponse>,
+) -> Result<String, OperationError> {
     let disks = &job.disks;
     let sealed = disks.seal(vm, job.id, SealPurpose::Export).await?;
     let readers = disks.open_sealed_disks(&sealed, |_, _| None).await?;

@@ -18,6 +18,7 @@ use plasmavmc_images::import::SourceFormat;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateImageRequest, ImageFormat, ImportImageRequest, ImportedFile, PullImageRequest};
 use plasmavmc_store::Key;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{DiskFormat, ImageName, Operation, PoolName, Role, Task, UserName, ValidationError, Validator};
 use tonic::Streaming;
 
@@ -86,6 +87,17 @@ fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
     }
 }
 
+fn pull_error(error: PullError) -> ApiError {
+    let (code, reason) = match &error {
+        PullError::NoPool(_) => (tonic::Code::NotFound, "POOL_NOT_FOUND"),
+        PullError::InProgress(_) => (tonic::Code::Aborted, "IN_PROGRESS"),
+        PullError::Size { .. } | PullError::Checksum { .. } => (tonic::Code::InvalidArgument, "WRONG_FILE"),
+        _ => (tonic::Code::Unavailable, "NOT_PULLED"),
+    };
+    let message = error_chain(&error);
+    ApiError::Pull { code, reason, message }
+}
+
 /// The operation that pulls or creates an image of this name now.
 fn active_image_operation<'a>(view: &'a ClusterView, image: &ImageName) -> Option<&'a Operation> {
     view.unfinished_operations()
@@ -99,7 +111,7 @@ async fn start_pull(backend: &Backend, images: &ImageManager, pull: ImagePull) -
         if let Some(other) = active_image_operation(view, &pull.image) {
             joined =
                 (other.task == pull.task() && !matches!(pull.source, PullSource::Uploaded { .. })).then_some(other.id);
-            return Err(PullError::InProgress(pull.image.clone()).into());
+            return Err(pull_error(PullError::InProgress(pull.image.clone())));
         }
         let write = backend.admit_operation(view, id, pull.task(), backend.host)?;
         match &pull.source {
@@ -228,17 +240,18 @@ pub async fn import(
         .cache
         .read(|view| active_image_operation(view, &params.image).is_some())
     {
-        return Err(PullError::InProgress(params.image).into());
+        return Err(pull_error(PullError::InProgress(params.image)));
     }
     let mut upload = images
         .begin_upload(&params.pool, file.file_bytes, params.sha256.take())
-        .await?;
-    upload.write(first.data).await?;
+        .await
+        .map_err(pull_error)?;
+    upload.write(first.data).await.map_err(pull_error)?;
     while let Some(message) = next_upload_message(&mut sent).await? {
-        upload.write(message.data).await?;
+        upload.write(message.data).await.map_err(pull_error)?;
     }
     let source = PullSource::Uploaded {
-        file: upload.finish().await?,
+        file: upload.finish().await.map_err(pull_error)?,
         from: file.source,
     };
     start_pull(backend, images, params.into_pull(source, format, file.replace)).await

@@ -12,7 +12,7 @@ use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_backup_protocol::WorkerRequest;
 use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::layers::DiskManager;
-use plasmavmc_disks::operations::{repository_error, transfer};
+use plasmavmc_disks::operations::{disks_error, repository_error, transfer};
 use plasmavmc_identity::certificate_host_id;
 use plasmavmc_proto::api::{
     CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
@@ -124,7 +124,7 @@ impl Node for NodeService {
     async fn describe_machine(&self, request: Request<DescribeMachineRequest>) -> RpcResult<DescribeMachineResponse> {
         let vm = parse_vm_id(&request.get_ref().vm)?;
         let settled = require_disks(&self.local)?.before_migration(vm).await;
-        settled.map_err(ApiError::from)?;
+        settled.map_err(disks_error)?;
         to_rpc_result(migration::describe_machine(&self.local.consoles, request.get_ref()).await)
     }
 
@@ -162,7 +162,7 @@ impl Node for NodeService {
         let found = require_disks(&self.local)?
             .local_snapshot_names(parse_vm_id(&request.get_ref().vm)?)
             .await;
-        let snapshots = found.map_err(ApiError::from)?;
+        let snapshots = found.map_err(disks_error)?;
         Ok(Response::new(ListLayersResponse { snapshots }))
     }
 
@@ -198,7 +198,7 @@ impl Node for NodeService {
     async fn read_firmware_state(&self, request: Request<ReadFirmwareStateRequest>) -> RpcResult<FirmwareArchive> {
         let vm = parse_vm_id(&request.get_ref().vm)?;
         let state = require_disks(&self.local)?.replica_firmware_state(vm).await;
-        let files = state.map_err(ApiError::from)?;
+        let files = state.map_err(disks_error)?;
         Ok(Response::new(FirmwareArchive { files }))
     }
 
@@ -207,7 +207,7 @@ impl Node for NodeService {
             require_disks(&self.local)?
                 .read_clusters(request.into_inner())
                 .await
-                .map_err(ApiError::from),
+                .map_err(disks_error),
         )
     }
 
