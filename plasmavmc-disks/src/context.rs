@@ -178,7 +178,7 @@ impl DiskContext {
     }
 
     /// Brings the images that a VM needs to this host, however long that takes.
-    pub(crate) async fn fetch_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
+    pub async fn fetch_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
         loop {
             // Each call waits for some seconds.
             match self.ensure_images(spec).await {

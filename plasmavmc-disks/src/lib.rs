@@ -9,7 +9,6 @@
 //!   images      pulls, copies, scrubs and removes images
 //!   replicas    one task for each VM that has a replica here
 //!   layers      seals, merges and replaces the files of a disk;  locks: one at a time for each VM
-//!   operations  snapshot, revert, backup, restore, import, export; the scheduler of backup plans
 //! ```
 //! Must never: start or place a VM, or create a disk in place of one that is missing.
 
@@ -19,10 +18,9 @@ pub mod backup_worker;
 pub mod content;
 pub mod context;
 pub mod files;
-mod firmware;
+pub mod firmware;
 pub mod images;
 pub mod layers;
 pub mod locks;
-pub mod operations;
 pub mod pools;
 pub mod replicas;

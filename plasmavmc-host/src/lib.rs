@@ -1,10 +1,11 @@
 //! One host of the cluster.
 //!
 //! ```text
-//!   agent    the session, the loop of the VMs, networks, guests, migration
-//!   devices  USB and PCI devices, also on a witness
-//!   node     the service Node: what this host does for the API of any server
-//!   package  checks and installs a new version
+//!   agent       the session, the loop of the VMs, networks, guests, migration
+//!   devices     USB and PCI devices, also on a witness
+//!   node        the service Node: what this host does for the API of any server
+//!   operations  snapshot, revert, backup, restore, import, export; the scheduler of backup plans
+//!   package     checks and installs a new version
 //! ```
 //! Must never: write without a session, or end a QEMU because the server stops.
 
@@ -13,4 +14,5 @@
 pub mod agent;
 pub mod devices;
 pub mod node;
+pub mod operations;
 pub mod package;

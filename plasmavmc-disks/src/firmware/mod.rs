@@ -78,7 +78,7 @@ fn part_in_file(name: &str, bytes: u64) -> Option<FirmwarePart> {
     }
 }
 
-pub(crate) fn parts_of(state: &FirmwareState) -> BTreeSet<FirmwarePart> {
+pub fn parts_of(state: &FirmwareState) -> BTreeSet<FirmwarePart> {
     let files = state.iter();
     files
         .filter_map(|(name, data)| part_in_file(name, data.len() as u64))

@@ -16,8 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::content::{BLOCK_BYTES, is_zero};
+use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::disk_move::{self, moved_disk};
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, OVERLAY_INFIX, PART_INFIX};
 use plasmavmc_kvm::images::{backing_name, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
@@ -25,12 +27,12 @@ use plasmavmc_kvm::machine::{HotplugCommand, Machine};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec, Volume};
 use rustix::fs::OFlags;
 
 use super::checksums::SealedLayers;
 use super::pacer::Pacer;
-use super::{DiskManager, DisksError, VmPaths, open_chains};
+use super::{DiskManager, DisksError, VmPaths, layered_disks, open_chains};
 use crate::context::StorageError;
 use crate::firmware::FirmwareFiles;
 
@@ -39,7 +41,7 @@ const FLUSH_BYTES: u64 = 64 << 20;
 const HOLE_BYTES: usize = 64 << 10;
 
 /// The files of one move.
-pub(crate) struct DiskMover<'a> {
+pub struct DiskMover<'a> {
     pub(super) disks: &'a DiskManager,
     pub(super) vm: VmId,
     pub(super) record: &'a DiskMove,
@@ -251,6 +253,14 @@ impl<'a> DiskMover<'a> {
 
     /// Compares the copies with the checksums, while there still is a replica to repair from.
     pub async fn verify_copies(&self) -> Result<(), DisksError> {
+        // Known damage in the only copy moves with its checksums: a rotting drive is a reason to move.
+        let is_known = |view: &ClusterView| {
+            let report = snapshots::scrub::last_report(view, self.vm, self.disks.host);
+            report.is_some_and(|it| it.has_damage()) && ReplicaSet::for_vm(view, self.vm).is_none()
+        };
+        if self.disks.with_view(is_known) {
+            return Ok(());
+        }
         for source in &self.record.sources {
             let staged = VmPaths(self.paths.0.with_image_files(
                 &source.location,
@@ -319,8 +329,44 @@ impl<'a> DiskMover<'a> {
             }
         }
         // A failing drive is a reason to move. The volume list shows what stays there.
-        if let Err(error) = self.remove_old_files().await {
+        let has_tables = self.move_tables().await;
+        if let Err(error) = self.remove_old_files().await.and(has_tables) {
             tracing::warn!(vm = %self.vm, error = %error_chain(&error), "cannot remove the old files of moved disks");
+        }
+        Ok(())
+    }
+
+    async fn move_tables(&self) -> Result<(), DisksError> {
+        let (disks, spec) = (self.disks, self.disks.spec(self.vm)?);
+        let mut moves = Vec::new();
+        for disk in layered_disks(&spec)
+            .into_iter()
+            .filter(|disk| self.paths.has_layers(disk))
+        {
+            let old = self
+                .record
+                .sources
+                .iter()
+                .find(|it| it.name == disk.name)
+                .unwrap_or(disk);
+            moves.push((disk, SealedLayers::new(disks, self.vm, &self.paths, old).await?));
+        }
+        // The directory in a pool of the VM's own is preferred to one in a pool that it has left.
+        let current = disks.replica_meta_dir(self.vm, &spec).await?;
+        let is_there = |disk: &Disk| self.paths.volume(disk).is_ok_and(|it| it.parent() == current.parent());
+        if let Some((disk, _)) = moves.first().filter(|_| !spec.disks.iter().any(is_there)) {
+            let name = crate::pools::replica_meta_name(self.vm);
+            self.paths
+                .run_io(disk, move |volume| {
+                    pool_fs::create_dir_all(&volume.with_file_name(name), 0o777)
+                })
+                .await?;
+        }
+        for (disk, old) in moves {
+            SealedLayers::new(disks, self.vm, &self.paths, disk)
+                .await?
+                .take_tables(&old)
+                .await?;
         }
         Ok(())
     }
@@ -363,6 +409,15 @@ impl<'a> DiskMover<'a> {
         }
         for source in &self.record.sources {
             self.disks.driver(source)?.remove(&self.paths.volume(source)?).await?;
+            // It has the checksums of the disks that stay.
+            let stays = |volume: Volume| {
+                self.disks
+                    .spec(self.vm)
+                    .is_ok_and(|it| it.own_pools().contains(&volume.pool))
+            };
+            if source.own_volume().is_some_and(stays) {
+                continue;
+            }
             let replica_meta = crate::pools::replica_meta_name(self.vm);
             let remove =
                 |old: &Path| crate::firmware::if_exists(pool_fs::remove_dir_all(old.with_file_name(replica_meta)));

@@ -35,7 +35,7 @@ impl DiskManager {
     }
 
     /// Fails if a part is lost, so that no replica, snapshot or backup gets a state without it.
-    pub(crate) async fn firmware_state(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareState, DisksError> {
+    pub async fn firmware_state(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareState, DisksError> {
         if let Some(firmware) = self.context.ceph_firmware(vm, spec)
             && self.adopted_machine(vm)?.is_none()
         {
@@ -49,7 +49,7 @@ impl DiskManager {
         }
     }
 
-    pub(crate) async fn check_firmware_state(&self, vm: VmId) -> Result<(), DisksError> {
+    pub async fn check_firmware_state(&self, vm: VmId) -> Result<(), DisksError> {
         self.firmware_state(vm, &self.spec(vm)?).await.map(drop)
     }
 

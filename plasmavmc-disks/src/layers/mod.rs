@@ -15,12 +15,12 @@
 
 mod checkpoint;
 pub(crate) mod checksums;
-pub(crate) mod disk_move;
+pub mod disk_move;
 mod firmware;
 mod live_restore;
 pub(crate) mod mirror;
 mod owner;
-pub(crate) mod pacer;
+pub mod pacer;
 pub(crate) mod peer;
 mod replica_seal;
 mod seal;
@@ -277,7 +277,7 @@ pub(crate) fn layered_disks(spec: &VmSpec) -> Vec<&Disk> {
 }
 
 /// The id of a seal that belongs to no operation.
-pub(crate) fn new_seal_id() -> OperationId {
+pub fn new_seal_id() -> OperationId {
     OperationId::from_uuid(uuid::Uuid::new_v4())
 }
 
@@ -317,7 +317,7 @@ impl DiskManager {
     }
 
     /// `None`: the VM has no QEMU here. Fails while one is starting, has just exited, or is not adopted yet.
-    pub(crate) fn adopted_machine(&self, vm: VmId) -> Result<Option<Machine>, DisksError> {
+    pub fn adopted_machine(&self, vm: VmId) -> Result<Option<Machine>, DisksError> {
         let record = self
             .context
             .kvm

@@ -16,7 +16,7 @@ const PROBE_PERIOD: Duration = Duration::from_millis(50);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
-pub(crate) struct Pacer {
+pub struct Pacer {
     disks: DiskManager,
     sampled_at: Instant,
     counters: BTreeMap<VmId, [u64; 6]>,

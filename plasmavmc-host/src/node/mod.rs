@@ -15,7 +15,6 @@ mod upgrade;
 mod volumes;
 
 use plasmavmc_api::transfer::TransferStream;
-use plasmavmc_disks::operations::repository_error;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -32,6 +31,7 @@ use tonic::Streaming;
 
 use crate::agent::pool_volumes::PoolVolumes;
 use crate::agent::{ConsoleHub, GuestAgentInstaller};
+use crate::operations::repository_error;
 use plasmavmc_api::images::ExpectedImage;
 use plasmavmc_api::{ApiError, Backend, LocalHost};
 use plasmavmc_disks::images::ImageManager;

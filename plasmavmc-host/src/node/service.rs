@@ -12,7 +12,6 @@ use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_backup_protocol::WorkerRequest;
 use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::layers::DiskManager;
-use plasmavmc_disks::operations::{disks_error, repository_error, transfer};
 use plasmavmc_identity::certificate_host_id;
 use plasmavmc_proto::api::{
     CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
@@ -41,6 +40,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::console::attach;
 use super::{LocalNode, authority, connect, guests, images, telemetry, upgrade, volumes};
 use crate::agent::migration;
+use crate::operations::{disks_error, repository_error, transfer};
 
 /// The service that the API of every server calls, including this one.
 #[derive(Debug, Clone)]
@@ -218,7 +218,7 @@ impl Node for NodeService {
         let compared = require_disks(&self.local)?
             .compare_checksums(request.into_inner())
             .await;
-        to_rpc_result(compared.map_err(ApiError::from))
+        to_rpc_result(compared.map_err(disks_error))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {

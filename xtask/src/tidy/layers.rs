@@ -198,14 +198,14 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-core",
             "plasmavmc-proto",
             "plasmavmc-store",
-            "plasmavmc-api",
             "plasmavmc-kvm",
             "plasmavmc-images",
             BACKUP_PROTOCOL,
             SANDBOX,
         ],
         external: None,
-        never: &["rustic_core"],
+        // It has its rules from core, and knows no caller.
+        never: &["plasmavmc-api", "rustic_core"],
     },
     Layer {
         name: "plasmavmc-host",
@@ -454,6 +454,12 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn the_disks_must_not_reach_the_api() {
+        let found = problems(&[("plasmavmc-disks", "plasmavmc-api", DependencyKind::Normal)]);
+        assert_eq!(found.len(), 2, "{found:?}");
     }
 
     #[test]

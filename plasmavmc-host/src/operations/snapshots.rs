@@ -42,7 +42,7 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
 pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, OperationError> {
     if let Some(replaced) = job.with_view(|view| snapshots::replaced_disks(view, vm, name)) {
         job.disks.stage_undo(vm, job.id, &replaced).await?;
-        return replace_disks(job, vm, None).await;
+        return Ok(replace_disks(job, vm, None).await?);
     }
     let (_, snapshot) = job.with_view(|view| snapshots::find(view, vm, name))?;
     let newer = job.disks.stage_revert(vm, job.id, &snapshot).await?;

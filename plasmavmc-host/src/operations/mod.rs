@@ -26,12 +26,11 @@ use plasmavmc_core::operations::replace::Replacement;
 use plasmavmc_core::snapshots::expire_replaced_disks;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_disks::layers::{DiskManager, DisksError};
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{RunningOperation, Transaction, failpoint, new_operation_id};
 use plasmavmc_types::{DiskTask, OperationError, OperationId, RepositoryTask, Task};
 use tokio::time::{MissedTickBehavior, interval};
-
-use crate::layers::{DiskManager, DisksError};
 
 /// How often plans are looked at.
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(1);

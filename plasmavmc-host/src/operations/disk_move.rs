@@ -7,13 +7,13 @@ use plasmavmc_core::snapshots::seals::{SMALL_CHANGE_BYTES, SealPurpose};
 use plasmavmc_core::snapshots::{VmDisks, disk_move, is_vm_steady};
 use plasmavmc_core::stored::Key;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_disks::layers::disk_move::DiskMover;
+use plasmavmc_disks::layers::{DisksError, new_seal_id};
 use plasmavmc_kvm::replicas::Replication;
 use plasmavmc_types::{DiskMovePhase, OperationError, VmId, VmSpec};
 use tokio::time::timeout;
 
 use super::{DiskJob, with_notes};
-use crate::layers::disk_move::DiskMover;
-use crate::layers::{DisksError, new_seal_id};
 
 /// Each copies what the guest has written during the one before.
 const COPY_ROUNDS: usize = 3;

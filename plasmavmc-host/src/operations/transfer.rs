@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::content::is_zero;
 use futures::StreamExt;
 use plasmavmc_api::backups::{format_mib, jobs};
 use plasmavmc_api::transfer::{
@@ -11,6 +10,9 @@ use plasmavmc_api::transfer::{
 use plasmavmc_api::{ApiError, Backend, operations};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_disks::content::is_zero;
+use plasmavmc_disks::firmware::{UEFI_VARS, parts_of};
+use plasmavmc_disks::layers::{DiskManager, DisksError};
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_types::{DiskTask, OperationError, Task, VmId};
 use tokio::sync::mpsc;
@@ -20,8 +22,6 @@ use tonic::{Status, Streaming};
 
 use super::restore::create_vm;
 use super::{DiskJob, disks_error};
-use crate::firmware::{UEFI_VARS, parts_of};
-use crate::layers::{DiskManager, DisksError};
 
 const CHUNK_BYTES: usize = 512 * 1024;
 

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::backup_worker::BackupWorker;
 use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, last_backup};
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{settings, targets};
@@ -20,6 +19,9 @@ use plasmavmc_core::operations::replace::delete_predecessor;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_disks::backup_worker::BackupWorker;
+use plasmavmc_disks::firmware::parts_of;
+use plasmavmc_disks::layers::{DisksError, StagedDisks};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, FirmwarePart, LiveRestore,
@@ -29,8 +31,6 @@ use tokio::time::timeout;
 
 use super::replace::replace_disks;
 use super::{DiskJob, begin_lifecycle_operation, begin_vm_action, repository_error, with_notes};
-use crate::firmware::parts_of;
-use crate::layers::{DisksError, StagedDisks};
 
 /// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);

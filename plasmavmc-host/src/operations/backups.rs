@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::backup_worker::BackupWorker;
-use crate::content::is_zero;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
@@ -11,12 +9,14 @@ use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
+use plasmavmc_disks::backup_worker::BackupWorker;
+use plasmavmc_disks::content::is_zero;
+use plasmavmc_disks::layers::pacer::Pacer;
+use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
 use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, ShortName, VmId};
 use tokio::time::timeout;
 
 use super::{DiskJob, repository_error};
-use crate::layers::pacer::Pacer;
-use crate::layers::{SealedDisk, SealedDisks, VerifiedReader};
 
 /// How long a backup waits for a VM that starts or stops.
 const VM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,7 +117,11 @@ async fn send_frame(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) 
     writer.send(&frame, data).await.map_err(repository_error)
 }
 
-async fn send_blocks(job: &DiskJob, mut reader: VerifiedReader, writer: &mut BackupWorker) -> Result<(), OperationError> {
+async fn send_blocks(
+    job: &DiskJob,
+    mut reader: VerifiedReader,
+    writer: &mut BackupWorker,
+) -> Result<(), OperationError> {
     let mut pacer = Pacer::new(&job.disks);
     while let Some((start, block)) = reader.next_block().await? {
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };

@@ -1,9 +1,9 @@
 //! Prunes and checks a repository.
 
-use crate::backup_worker::BackupWorker;
 use plasmavmc_api::backups::targets::repository;
 use plasmavmc_backup_protocol::WorkerRequest;
 use plasmavmc_core::backups;
+use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{BackupTarget, OperationError, RepositoryTask, ShortName};
