@@ -7,7 +7,6 @@
 //! ```
 //! Every operation ends: the component that runs it ends it, and after the deadline the controller does.
 
-mod stored;
 mod task;
 mod workflow;
 
@@ -136,11 +135,11 @@ pub struct Requester {
 
 /// The one record for all work that takes longer than a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "stored::StoredOperation", into = "stored::StoredOperation")]
 pub struct Operation {
     pub id: OperationId,
     pub task: Task,
     /// `None`: the cluster began it by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub requester: Option<Requester>,
     pub state: OperationState,
     /// The current step, for display.
@@ -149,14 +148,16 @@ pub struct Operation {
     /// Times come from wall clocks. They are used for display, and for deadlines on the scale of minutes.
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
-    /// After this time the controller ends the operation, even if a host still runs it. 0: an earlier version set none.
+    /// After this time the controller ends the operation, even if a host still runs it. 0: it has no deadline.
     pub deadline_ms: u64,
     /// A client asked to cancel it. The component that runs it decides whether that is still possible.
     pub cancel_requested: bool,
     /// The host that runs it, and the epoch of that host's session. An operation of an earlier session resumes only if
     /// the stored data says how.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub runner: Option<(HostId, Epoch)>,
     /// The last steps, oldest first, so that people see what took long.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<OperationStep>,
 }
 
