@@ -56,16 +56,10 @@ impl LeaseTerms {
         }
     }
 
-    /// The terms of this heartbeat. If the sender's version reports only the lease, the fencing time is the shortest
-    /// that fits it.
     pub fn from_heartbeat(heartbeat: &Heartbeat) -> Self {
-        let lease_ms = heartbeat.lease_ms;
         Self {
-            lease_ms,
-            failover_ms: match heartbeat.failover_ms {
-                0 => Timings::min_failover_ms(lease_ms),
-                announced => announced,
-            },
+            lease_ms: heartbeat.lease_ms,
+            failover_ms: heartbeat.failover_ms,
         }
     }
 }
@@ -122,13 +116,6 @@ pub fn has_outdated_terms(view: &ClusterView, host: &HostView) -> bool {
     let heartbeat = host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value);
     heartbeat
         .is_some_and(|heartbeat| LeaseTerms::from_heartbeat(heartbeat) != LeaseTerms::from_timings(&view.timings()))
-}
-
-/// Whether a host can follow a change of timings: a version that does not report its terms cannot.
-pub fn reports_terms(host: &HostView) -> bool {
-    host.heartbeat
-        .as_ref()
-        .is_none_or(|heartbeat| heartbeat.value.failover_ms != 0)
 }
 
 #[cfg(test)]

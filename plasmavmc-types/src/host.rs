@@ -417,8 +417,7 @@ pub struct HeartbeatFields {
     /// How long after sending this heartbeat the host may let leased VMs execute.
     pub lease_ms: u64,
     /// How long after receiving this heartbeat the controller must not fence the host, even if the cluster's timings
-    /// have changed since. 0: the sender's version does not report it.
-    #[serde(default)]
+    /// have changed since.
     pub failover_ms: u64,
     pub capacity: HostCapacity,
     pub usage: Usage,
@@ -453,16 +452,12 @@ impl Heartbeat {
         let min_failover_ms = Timings::min_failover_ms(fields.lease_ms);
         let failover_ms = fields.failover_ms;
         checks.require_range("failover_ms", failover_ms, 0..=MAX_FAILOVER_MS);
-        checks.require(
-            failover_ms == 0 || failover_ms >= min_failover_ms,
-            "failover_ms",
-            || {
-                format!(
-                    "is {failover_ms}, but must be at least {min_failover_ms} with a lease_ms of {}",
-                    fields.lease_ms
-                )
-            },
-        );
+        checks.require(failover_ms >= min_failover_ms, "failover_ms", || {
+            format!(
+                "is {failover_ms}, but must be at least {min_failover_ms} with a lease_ms of {}",
+                fields.lease_ms
+            )
+        });
         checks.require(fields.capacity.vcpus > 0, "capacity.vcpus", || "is 0".to_owned());
         checks.require(fields.capacity.memory_mb > 0, "capacity.memory_mb", || {
             "is 0".to_owned()

@@ -275,11 +275,6 @@ pub enum ClusterError {
          remove it from the cluster as dead, and rejoin it with an empty data directory"
     )]
     HostUnconfirmed { host: String },
-    #[error(
-        "host {host} runs a version that does not report its heartbeat timings: upgrade its \
-         server before changing the timings"
-    )]
-    TimingsUnsupported { host: String },
     #[error("failed to change the cluster membership: {reason}")]
     Membership { reason: String },
     #[error(
@@ -325,7 +320,6 @@ impl ClusterError {
             ClusterError::HostIsWitness { .. } => (Code::FailedPrecondition, "HOST_IS_WITNESS"),
             ClusterError::HostOffline { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
             ClusterError::HostUnconfirmed { .. } => (Code::FailedPrecondition, "HOST_UNCONFIRMED"),
-            ClusterError::TimingsUnsupported { .. } => (Code::FailedPrecondition, "HOST_TIMINGS_UNKNOWN"),
             ClusterError::Membership { .. } => (Code::FailedPrecondition, "MEMBERSHIP"),
             ClusterError::KeyNotReceived { .. } => (Code::FailedPrecondition, "KEY_NOT_TAKEN"),
             ClusterError::OldKeyInUse { .. } => (Code::FailedPrecondition, "OLD_KEY_IN_USE"),

@@ -63,7 +63,7 @@ pub fn min_commit_flow_ms(timings: &Timings) -> u64 {
 /// always fit into its lease.
 fn host_commit_flow_ms(view: &ClusterView, host: HostId) -> u64 {
     let min_ms = min_commit_flow_ms(&view.timings());
-    let has_other_timings = |host: &&HostView| terms::reports_terms(host) && terms::has_outdated_terms(view, host);
+    let has_other_timings = |host: &&HostView| terms::has_outdated_terms(view, host);
     let host_view = view.hosts.get(&host).filter(has_other_timings);
     host_view.map_or(min_ms, |host| min_ms.max(terms::lease_ms(view, host)))
 }

@@ -64,9 +64,6 @@ fn a_host_is_judged_by_its_heartbeat_and_by_today_whichever_is_longer() {
     check((3000, 4000), today, 6000, 3000, true);
     check((20_000, 25_000), today, 25_000, 20_000, true);
     check((4000, 9000), today, 9000, 4000, true);
-    // It does not report the fencing time: the shortest that fits its lease.
-    check((4000, 0), timings(500, 2500, 3500), 5000, 4000, true);
-    check((4000, 0), today, 6000, 4000, true);
 }
 
 fn lease_ms_of(cluster: &Cluster, host: &HostView) -> u64 {
@@ -80,7 +77,7 @@ fn a_host_without_a_heartbeat_is_judged_by_today() {
     let host = cluster.view.hosts.get(&host_id(1)).unwrap();
     assert_eq!(fence_timeout_ms(&cluster.view, host), 6000);
     assert_eq!(lease_ms(&cluster.view, host), 4000);
-    assert!(!has_outdated_terms(&cluster.view, host) && reports_terms(host));
+    assert!(!has_outdated_terms(&cluster.view, host));
 }
 
 /// What happens to a heartbeat.

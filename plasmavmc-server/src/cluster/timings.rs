@@ -7,7 +7,7 @@
 //! heartbeats.
 
 use chainfire::node::Node;
-use plasmavmc_api::{ApiError, Backend, ClusterError};
+use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::terms;
 use plasmavmc_core::view::{ClusterView, HostView};
 use plasmavmc_core::vms::visible::format_duration;
@@ -31,7 +31,6 @@ pub async fn set(backend: &Backend, request: &SetTimingsRequest) -> Result<SetTi
         if after == before {
             return Ok((None, (before, after)));
         }
-        check_hosts_report_timings(view)?;
         let config = ClusterConfig {
             timings: after,
             ..stored.value
@@ -73,17 +72,6 @@ fn merge_request(before: Timings, request: &SetTimingsRequest) -> Result<Timings
         failover_after_ms: request.failover_after_ms.unwrap_or(before.failover_after_ms),
     });
     Ok(after?)
-}
-
-/// A host whose version does not report its timings might keep a longer lease than the cluster knows of.
-fn check_hosts_report_timings(view: &ClusterView) -> Result<(), ApiError> {
-    match hosts_in_session(view).find(|(_, host)| !terms::reports_terms(host)) {
-        None => Ok(()),
-        Some((id, _)) => {
-            let host = view.host_name(*id);
-            Err(ClusterError::TimingsUnsupported { host }.into())
-        }
-    }
 }
 
 fn decision_for_change(before: &Timings, after: &Timings) -> Decision {
@@ -266,19 +254,5 @@ mod tests {
         other.unwrap();
         let stored = cluster.cache.cluster_config().unwrap().value.timings;
         assert_eq!((stored.heartbeat_ms, stored.failover_after_ms), (500, 9000));
-    }
-
-    #[test]
-    fn a_host_that_does_not_say_its_timings_is_upgraded_first() {
-        use plasmavmc_store::samples;
-        let mut view = ClusterView::default();
-        let host = view.hosts.entry(samples::host_id(2)).or_default();
-        host.record = Some(plasmavmc_core::view::Stored::new(samples::host_record(), 1));
-        host.heartbeat = Some(plasmavmc_core::view::Stored::new(samples::heartbeat(1), 3));
-        assert!(check_hosts_report_timings(&view).is_ok(), "it has no session");
-        let host = view.hosts.entry(samples::host_id(2)).or_default();
-        host.session = Some(plasmavmc_core::view::Stored::new(samples::session(1), 2));
-        let refused = check_hosts_report_timings(&view).unwrap_err();
-        assert!(refused.to_string().contains("host alpha"), "{refused}");
     }
 }

@@ -63,8 +63,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
         boot_id: BootId::from_uuid(uuid(0xb2)),
         sequence: HeartbeatSequence(sequence),
         lease_ms: 4000,
-        // These bytes are frozen. `random` covers fields that were added later.
-        failover_ms: 0,
+        failover_ms: 5000,
         capacity: HostCapacity {
             vcpus: 8,
             memory_mb: 16_384,

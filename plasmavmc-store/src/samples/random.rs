@@ -505,7 +505,7 @@ prop_compose! {
     pub fn any_heartbeat()(
         session in any_session(),
         sequence in any::<u64>(),
-        (lease_ms, spare_ms) in (100u64..=600_000, option::of(0u64..100_000)),
+        (lease_ms, spare_ms) in (100u64..=600_000, 0u64..100_000),
         (vcpus, memory_mb) in (1u32.., 1u64..),
         (vms, vcpus_used, memory_used_mb) in any::<(u32, u32, u64)>(),
         pools in vec(any_name().prop_map(|name| PoolName::new(name).unwrap()), 0..3),
@@ -519,7 +519,7 @@ prop_compose! {
             boot_id: session.boot_id,
             sequence: HeartbeatSequence(sequence),
             lease_ms,
-            failover_ms: spare_ms.map_or(0, |spare_ms| Timings::min_failover_ms(lease_ms) + spare_ms),
+            failover_ms: Timings::min_failover_ms(lease_ms) + spare_ms,
             capacity: HostCapacity { vcpus, memory_mb },
             usage: Usage { vms, vcpus: vcpus_used, memory_mb: memory_used_mb },
             facts: HostInfo {

@@ -80,7 +80,7 @@ fn a_heartbeat_needs_a_session_a_lease_and_a_capacity() {
 }
 
 #[test]
-fn a_heartbeat_leaves_a_margin_between_its_lease_and_a_fence_or_does_not_say_when() {
+fn a_heartbeat_leaves_a_margin_between_its_lease_and_a_fence() {
     let check = |lease_ms, failover_ms, is_taken: bool| {
         let made = Heartbeat::new(HeartbeatFields {
             lease_ms,
@@ -90,16 +90,13 @@ fn a_heartbeat_leaves_a_margin_between_its_lease_and_a_fence_or_does_not_say_whe
         assert_eq!(made.is_ok(), is_taken, "{lease_ms} {failover_ms}");
         assert!(made.err().is_none_or(|invalid| invalid.mentions_field("failover_ms")));
     };
-    check(4000, 0, true);
+    check(4000, 0, false);
     check(4000, 5000, true);
     check(4000, 4999, false);
     check(20_000, 25_000, true);
     check(20_000, 24_999, false);
     check(4000, 3_600_000, true);
     check(4000, 3_600_001, false);
-    let mut older = serde_json::to_value(heartbeat()).unwrap();
-    older.as_object_mut().unwrap().remove("failover_ms");
-    assert_eq!(serde_json::from_value::<Heartbeat>(older).unwrap().failover_ms, 0);
 }
 
 #[test]

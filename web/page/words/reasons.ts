@@ -61,7 +61,6 @@ const WORDS: Record<string, string> = {
   'HOST_NOT_FOUND HOST_REMOVED': 'This host is not part of the cluster.',
   HOST_POWER: 'The host was not rebooted or powered off. %',
   HOST_SHUTTING_DOWN: 'The host is shutting down. Try again when it is back.',
-  HOST_TIMINGS_UNKNOWN: 'A host runs an older version. Upgrade it before changing the timings.',
   HOST_UNCONFIRMED: 'This host was lost when the cluster was recovered. Remove it, and add it again.',
   HOST_UNRESPONSIVE: 'The host is offline. Bring it back online, or confirm that it is permanently powered off.',
   IMAGE_NAME_TAKEN: 'An image with this name exists, here or in the catalog. Choose another name.',

@@ -210,11 +210,6 @@ fn a_host_that_has_not_learnt_of_a_change_is_judged_by_the_terms_of_its_last_hea
     // wait longer.
     check((2500, 3500), timings(1000, 8000, 10_000), 9999, false);
     check((2500, 3500), timings(1000, 8000, 10_000), 10_000, true);
-    // A version that does not report its terms: the current timings, or the shortest that fit its lease.
-    check((4000, 0), Timings::default(), 5999, false);
-    check((4000, 0), Timings::default(), 6000, true);
-    check((8000, 0), timings(500, 2500, 3500), 9999, false);
-    check((8000, 0), timings(500, 2500, 3500), 10_000, true);
 }
 
 #[test]
@@ -240,8 +235,6 @@ fn a_host_that_may_heartbeat_less_often_gets_longer_to_be_heard_after_a_gap() {
     check((4000, 6000), 2500, true);
     check((8000, 12_000), 7999, false);
     check((8000, 12_000), 8000, true);
-    // A version that does not report its terms has not seen a change of timings.
-    check((8000, 0), 2500, true);
 }
 
 #[test]
