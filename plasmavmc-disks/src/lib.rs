@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   pools       their directories, ids and free space, and whether they answer
-//!               each kind (directory, nfs, ceph) has its client, its driver and its fence in one module
+//!               each kind (directory, nfs, ceph) has its client and its driver in one module
+//!   fences      keeps the QEMUs of failed hosts away from NFS and Ceph
 //!   content     reads and writes what a guest sees of a disk, and its checksums
 //!   files       which other files of the host a VM may name
 //!   firmware    the UEFI variables and the TPM state of a VM
@@ -17,6 +18,7 @@
 pub mod backup_worker;
 pub mod content;
 pub mod context;
+mod fences;
 pub mod files;
 pub mod firmware;
 pub mod images;

@@ -11,7 +11,7 @@ pub mod ceph;
 mod directory;
 pub mod driver;
 pub mod identity;
-mod nfs;
+pub(crate) mod nfs;
 pub mod remote;
 pub mod storage;
 

@@ -2,9 +2,7 @@
 //!
 //! Must never: mistake a pool that cannot be reached for an image or an object that does not exist.
 
-pub(super) mod driver;
-mod fence;
-pub mod purge;
+pub(crate) mod driver;
 
 use std::io::{self, Seek, Write};
 use std::ops::Range;
@@ -365,7 +363,7 @@ impl Ceph {
     }
 
     /// The same, if `check` succeeds before each command. While this waits, another image may get the name.
-    async fn remove_checked<E, F>(&self, image: &str, check: impl Fn() -> F) -> Result<(), E>
+    pub(crate) async fn remove_checked<E, F>(&self, image: &str, check: impl Fn() -> F) -> Result<(), E>
     where
         E: From<CephError>,
         F: Future<Output = Result<(), E>>,

@@ -2,7 +2,6 @@
 //!
 //! Everything here may wait for the NAS for minutes.
 
-mod fence;
 mod revoke;
 
 use std::path::Path;

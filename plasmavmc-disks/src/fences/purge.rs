@@ -8,9 +8,9 @@ use plasmavmc_core::pools::is_vm_id_in_use;
 use plasmavmc_store::StoreError;
 use plasmavmc_types::{PoolName, VmId};
 
-use super::CephError;
-use super::driver::firmware_object;
 use crate::context::{DiskContext, StorageError};
+use crate::pools::ceph::CephError;
+use crate::pools::ceph::driver::firmware_object;
 use crate::pools::identity::PoolError;
 
 #[derive(Debug, thiserror::Error)]

@@ -1,0 +1,5 @@
+//! Keeps the QEMUs of failed hosts away from shared pools, and removes what waited for that.
+
+mod ceph;
+mod nfs;
+mod purge;
