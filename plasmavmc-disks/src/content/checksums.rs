@@ -198,12 +198,17 @@ impl ChecksumTable {
         if !self.is_complete()? || !lower.is_complete()? {
             return [self, lower].into_iter().try_for_each(Self::remove);
         }
-        if !lower.read_from(0)?.is_empty() {
+        if !lower.is_empty()? {
             pool_fs::rename(&lower.0, &self.merging().0)?;
             lower.save_progress(COMPLETE)?;
             self.finish_absorbing()?;
         }
         Ok(())
+    }
+
+    /// Whether the layer is empty, or a merge has taken its entries.
+    pub fn is_empty(&self) -> io::Result<bool> {
+        Ok(self.is_complete()? && self.read_from(0)?.is_empty())
     }
 
     /// Returns whether there was something to finish.
@@ -332,7 +337,7 @@ impl Recording {
 
 /// Offsets in a file, and their data.
 #[derive(Debug)]
-pub struct RepairPlan(Vec<(u64, Vec<u8>)>);
+pub struct RepairPlan(PathBuf, Vec<(u64, Vec<u8>)>);
 
 /// The result of one step of a verification.
 #[derive(Debug)]
@@ -497,15 +502,10 @@ impl SealedLayer {
     }
 
     /// Finds the places of intact data in the layer's file. The caller keeps merges away until the repair has ended.
-    pub async fn plan_repair(
-        &self,
-        damaged: &Checksums,
-        mut data: BTreeMap<u64, Vec<u8>>,
-    ) -> Result<RepairPlan, ReplicaError> {
-        data.retain(|cluster, data| damaged.get(cluster) == Some(&checksum(data)));
+    pub async fn plan_repair(&self, data: &BTreeMap<u64, Vec<u8>>) -> Result<RepairPlan, ReplicaError> {
         // Damaged metadata may point to the place of other data.
         if data.is_empty() || !has_consistent_metadata(&self.tools, &self.alone).await? {
-            return Ok(RepairPlan(Vec::new()));
+            return Ok(RepairPlan(self.path.clone(), Vec::new()));
         }
         let mut writes = Vec::new();
         self.tools
@@ -522,15 +522,18 @@ impl SealedLayer {
                 }
             })
             .await?;
-        Ok(RepairPlan(writes))
+        Ok(RepairPlan(self.path.clone(), writes))
     }
 
     /// Returns how many of the clusters are intact afterwards. QEMU may have the file open: it caches no data.
-    pub async fn repair(&mut self, damaged: &Checksums, RepairPlan(writes): RepairPlan) -> Result<u64, ReplicaError> {
-        let path = self.path.clone();
-        blocking_io(move || overwrite(&path, &writes))
-            .await
-            .map_err(ReplicaError::io("repair", &self.path))?;
+    pub async fn repair(&mut self, damaged: &Checksums, plans: Vec<RepairPlan>) -> Result<u64, ReplicaError> {
+        blocking_io(move || {
+            plans
+                .iter()
+                .try_for_each(|RepairPlan(path, writes)| overwrite(path, writes))
+        })
+        .await
+        .map_err(ReplicaError::io("repair", &self.path))?;
         let mut repaired = 0;
         for (cluster, expected) in damaged {
             repaired += u64::from(

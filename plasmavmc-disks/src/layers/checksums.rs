@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 use super::pacer::Pacer;
 use super::peer::{invalid_message, parse_id};
 use super::{DiskManager, DisksError, VmPaths, is_in_snapshot, layer_tag, layered_disks};
-use crate::content::checksums::{ChecksumTable, Expected, RepairPlan, SealedLayer, Source};
+use crate::content::checksums::{ChecksumTable, Expected, RepairPlan, SealedLayer, Source, checksum};
 
 const TABLE_INFIX: &str = ".checksums-";
 const SUSPECTS_INFIX: &str = ".suspects-";
@@ -287,8 +287,9 @@ impl<'a> SealedLayers<'a> {
         &self,
         tag: &str,
         damaged: &Checksums,
-        data: BTreeMap<u64, Vec<u8>>,
-    ) -> Result<(SealedLayer, RepairPlan), DisksError> {
+        mut data: BTreeMap<u64, Vec<u8>>,
+    ) -> Result<(SealedLayer, Vec<RepairPlan>), DisksError> {
+        data.retain(|cluster, data| damaged.get(cluster) == Some(&checksum(data)));
         let active = self.chain(ACTIVE).await?;
         let index = active.iter().position(|layer| layer_tag(layer) == tag).unwrap_or(0);
         for above in &active[..index] {
@@ -298,8 +299,17 @@ impl<'a> SealedLayers<'a> {
                 .await?;
         }
         let layer = self.open(tag).await?;
-        let plan = layer.plan_repair(damaged, data).await?;
-        Ok((layer, plan))
+        let mut plans = vec![layer.plan_repair(&data).await?];
+        // After an interrupted merge, this layer has the entries of data that is still in the one below.
+        for below in self.chain(tag).await?.iter().skip(1).map(layer_tag) {
+            if !self.table(below).run_io(ChecksumTable::is_empty).await? {
+                break;
+            }
+            let below = self.open(below).await?;
+            plans.push(below.plan_repair(&data).await?);
+            below.close().await;
+        }
+        Ok((layer, plans))
     }
 
     /// The tables of these adjacent layers, newest first. A merge may be moving them meanwhile.

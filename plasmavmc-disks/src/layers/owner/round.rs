@@ -427,13 +427,13 @@ impl<'a> Round<'a> {
             return Ok(Outcome::Interrupted);
         }
         let sealed = self.sealed(&layer.disk).await?;
-        let Some((mut open, plan)) = self
+        let Some((mut open, plans)) = self
             .unless_needed(sealed.plan_repair(&layer.tag, damaged, fetched.clusters))
             .await?
         else {
             return Ok(Outcome::Interrupted);
         };
-        let clusters = open.repair(damaged, plan).await?;
+        let clusters = open.repair(damaged, plans).await?;
         open.close().await;
         tracing::warn!(vm = %self.vm, ?layer, damaged = damaged.len(), repaired = clusters, "a layer is damaged");
         Ok(Outcome::Repaired {

@@ -156,6 +156,22 @@ mod slow {
     }
 
     #[test]
+    fn damage_below_an_interrupted_merge_is_repaired() {
+        with_a_witness(async |cluster, _| {
+            // A merge begins by moving the checksums up. Between two snapshots it never goes on.
+            let steps = r#"
+                create --disk pool=default,size=8M; io 1 'write -P 1 0 4M'; plasmavmc vm snapshot create db one
+                plasmavmc vm snapshot create db two; plasmavmc vm update db --replicas 2; protected; plasmavmc vm scrub db
+                tables=($(qemu-img info -U --backing-chain $(volumes 1) | sed -n 's/^backing file: [^ ]*layer-\([0-9a-z]*\).*/\1/p' | tail -2))
+                upper=$(ls ${POOLS[1]}/.copy.*/*checksums-${tables[0]}); lower=$(ls ${POOLS[1]}/.copy.*/*checksums-${tables[1]})
+                mv $upper empty; mv $lower $upper; mv empty $lower
+                printf x | dd of=$(volumes 1).layer-${tables[1]} bs=1 seek=2M conv=notrunc,fsync
+                says 'h1: .*64 KiB repaired' plasmavmc vm scrub db; identical"#;
+            script(cluster, 0, steps).await
+        });
+    }
+
+    #[test]
     fn damage_that_a_write_has_copied_up_is_repaired_from_the_replica() {
         with_a_witness(async |cluster, client| {
             let request = CreateVmRequest {

@@ -370,12 +370,19 @@ impl KeeperStep<'_> {
                 let sealed = layers.files.get_mut(tag).map(|layer| &mut layer.suspects);
                 sealed.unwrap_or(&mut layers.active_suspects).insert(*block);
             }
-            let layer = layers.files.get_mut(tag)?;
-            if let Some(found) = found.filter(|_| layer.cached.contains_key(block)) {
-                layer.cached.insert(*block, found);
-                layer.durable.insert(*block, found);
-                clusters += 1;
+            let mut is_repaired = false;
+            for holder in Vec::from_iter(layers.tree.chain(tag).into_iter().map(str::to_owned)) {
+                let layer = layers.files.get_mut(&holder)?;
+                if holder != tag && layer.table.as_ref().is_none_or(|(_, entries)| !entries.is_empty()) {
+                    break;
+                }
+                if let Some(found) = found.filter(|_| layer.cached.contains_key(block)) {
+                    layer.cached.insert(*block, found);
+                    layer.durable.insert(*block, found);
+                    is_repaired = true;
+                }
             }
+            clusters += u64::from(is_repaired);
         }
         self.world.counts.repairs += clusters;
         Some(Outcome::Repaired {
