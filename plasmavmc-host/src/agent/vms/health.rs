@@ -108,6 +108,11 @@ pub async fn probe_loop<F: Future<Output = ()>>(
             () = pause => {}
             _ = wait_for_reset_or_stop(&mut state, resets) => {}
         }
+        // A reboot is done with the reset. Whoever then looks at the status must not find the agent of the last boot.
+        if state.borrow().phase == QemuPhase::Rebooting {
+            current = state_after_reset(&current);
+            on_change(current.clone()).await;
+        }
     }
 }
 
