@@ -112,6 +112,11 @@ fn a_repair_that_has_failed_is_tried_again() {
 }
 
 #[test]
+fn damage_that_a_paused_guest_has_copied_up_is_repaired() {
+    assert_eq!(simulate_seed(384_179_646, None, None).0.violations, []);
+}
+
+#[test]
 fn a_handover_from_a_damaged_replica_is_listed_as_needing_a_person() {
     assert_eq!(simulate_seed(6_715_119, None, None).0.violations, []);
 }

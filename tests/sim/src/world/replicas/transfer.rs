@@ -2,6 +2,7 @@
 
 use plasmavmc_core::disks::resync::{self, Sealed, SenderInput, SenderStep};
 use plasmavmc_core::disks::seal::{SealCommit, SealOutcome, SealStep, Sealing};
+use plasmavmc_core::reconcile::MachinePhase;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::primary::ResyncPhase;
 use plasmavmc_core::replicas::replica::PoolDiskState;
@@ -10,7 +11,7 @@ use plasmavmc_core::snapshots::tree::LayerTransfer;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
-use plasmavmc_types::{Consistency, OperationId, ReplicaState, ShortName, Snapshot};
+use plasmavmc_types::{Consistency, OperationId, PauseCause, ReplicaState, ShortName, Snapshot};
 
 use super::BLOCKS_PER_VM;
 use super::io::IoResponse;
@@ -136,7 +137,10 @@ impl KeeperStep<'_> {
         };
         let storage = &self.world.sites[site].storage;
         let is_usable = !storage.is_failing && storage.can_open(vm) && storage.disk_state() == PoolDiskState::Unchanged;
-        let has_qemu = self.world.sites[site].live_qemu(vm).is_some();
+        let qemu = self.world.sites[site].live_qemu(vm);
+        let has_qemu = qemu.is_some();
+        let is_paused =
+            qemu.is_some_and(|it| it.observed_phase() == MachinePhase::Paused(PauseCause::Requested) && !it.stopped);
         Some(match step {
             SealStep::Commit(commit) => {
                 let change = self.seal_transaction(seal, commit);
@@ -157,7 +161,7 @@ impl KeeperStep<'_> {
             }
             _ if !is_usable || has_qemu == seal.is_off => SealOutcome::Failed,
             SealStep::PrepareReplicas => on_replicas(seal.replicas().iter().all(|host| self.ask(*host).is_some())),
-            SealStep::Prepare if self.world.sites[site].is_executing(vm) => SealOutcome::Done,
+            SealStep::Prepare if self.world.sites[site].is_executing(vm) || is_paused => SealOutcome::Done,
             SealStep::Prepare => SealOutcome::Failed,
             SealStep::Halt => {
                 let is_halted = !self.world.block_graph_mut(site, vm).is_halted && self.world.flush_all_disks(site, vm);
