@@ -28,9 +28,10 @@ use crate::vms::visible::format_duration;
 /// The timeout for a host whose last heartbeat is older than every running member process: the whole cluster may have
 /// lost power, and some machines take minutes to start.
 pub const BOOT_GRACE_MS: u64 = 180_000;
-/// After a gap, commits must have continued for this long, or for two heartbeats if that is longer, before a host is
-/// fenced.
+/// After a gap, commits must have continued for this long before a host is fenced.
 const MIN_COMMIT_FLOW_MS: u64 = 2500;
+/// If that is longer, for two heartbeats and this time, in which the second one is committed.
+const COMMIT_MARGIN_MS: u64 = 500;
 /// Fences within this time count together.
 const FENCE_WINDOW_MS: u64 = 10_000;
 /// The kind of a decision to fence.
@@ -56,7 +57,7 @@ pub enum FenceDecision {
 
 /// How long commits must have continued before the silence of a host counts.
 pub fn min_commit_flow_ms(timings: &Timings) -> u64 {
-    (2 * timings.heartbeat_ms).max(MIN_COMMIT_FLOW_MS)
+    (2 * timings.heartbeat_ms + COMMIT_MARGIN_MS).max(MIN_COMMIT_FLOW_MS)
 }
 
 /// The same for one host. Under other timings than the current ones it may send heartbeats less often, but two of them

@@ -117,6 +117,11 @@ fn damage_that_a_paused_guest_has_copied_up_is_repaired() {
 }
 
 #[test]
+fn a_host_with_slow_heartbeats_is_not_fenced_after_an_outage_of_the_switch() {
+    assert_eq!(simulate_seed(384_178_737, None, None).0.violations, []);
+}
+
+#[test]
 fn a_handover_from_a_damaged_replica_is_listed_as_needing_a_person() {
     assert_eq!(simulate_seed(6_715_119, None, None).0.violations, []);
 }
