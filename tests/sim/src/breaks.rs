@@ -118,6 +118,12 @@ breaks! {
     RepairHidesCopyUp = "repair-hides-copy-up", "a repair does not note that the layers above may have copied the damage";
     NoSealAfterRepair = "no-seal-after-repair", "no checkpoint follows a repair, so damage that was copied up stays";
     ResyncUnverified = "resync-unverified", "a resync does not verify what it sends";
+    ReplaceKeepsSet = "replace-keeps-set", "the replicas stay in sync when the primary's disks are replaced";
+    StartBeforeRename = "start-before-rename", "a VM starts between the commit of a replacement and its renames";
+    RestoreUnflushed = "restore-unflushed", "a restore is committed before its files are flushed";
+    NoStartAfterJob = "no-start-after-job", "nobody starts a VM that a job has stopped, if that job dies";
+    BackupUnverified = "backup-unverified", "a backup does not verify what it reads";
+    BackupOneBranch = "backup-one-branch", "after a revert, a backup skips what was changed only on the old branch";
     WaitsForBetterCopy = "waits-for-better-copy", "a rebooted replica waits for one in sync that may not run the VM";
     NoRejoinWhenOff = "no-rejoin-when-off", "a rebooted replica of a VM that was forced off does not rejoin";
 }
@@ -151,6 +157,14 @@ impl Break {
 
     pub fn affects_replicas(self) -> bool {
         self >= Break::NoProbes
+    }
+
+    pub fn affects_jobs(self) -> bool {
+        (Break::ReplaceKeepsSet..Break::WaitsForBetterCopy).contains(&self)
+    }
+
+    pub fn affects_moves(self) -> bool {
+        self.affects_jobs() && self > Break::BackupOneBranch
     }
 
     pub const fn affects_migrations(self) -> bool {

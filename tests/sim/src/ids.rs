@@ -19,6 +19,11 @@ pub fn operation(number: u64) -> OperationId {
     OperationId::from_uuid(uuid(3, number))
 }
 
+/// For operations whose number is not counted by the clients.
+pub fn job(number: u64) -> OperationId {
+    OperationId::from_uuid(uuid(7, number))
+}
+
 pub fn attempt(number: u64) -> AttemptId {
     AttemptId::from_uuid(uuid(4, number))
 }

@@ -250,6 +250,8 @@ pub struct SimSetup {
     pub guests_idle_from_ms: u64,
     /// Guards may hang past the lease. A VM can then run twice, and only its replicas protect the data.
     pub guards_hang: bool,
+    /// Clients revert, back up, restore and move disks.
+    pub has_disk_jobs: bool,
 }
 
 impl HostSetup {

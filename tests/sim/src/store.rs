@@ -22,6 +22,7 @@ pub enum TxnAuthor {
     Controller(usize),
     Agent(usize),
     Keeper(usize),
+    Job(usize),
     Session(usize),
     Client,
 }

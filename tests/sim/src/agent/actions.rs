@@ -162,7 +162,12 @@ impl World {
             .vms
             .get(&vm)
             .is_some_and(|vm| record::needs_keeper(&vm.stored, snapshot.host));
-        if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| has_keeper) {
+        let applied = self.sites[site].server.as_ref().map_or(0, |server| server.applied);
+        let is_blocked = plasmavmc_core::snapshots::start_blocker(&self.store.commit_at(applied).view, vm).is_some()
+            && !self.has_break(Break::StartBeforeRename);
+        if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| is_blocked) {
+            entry.approval = StartApproval::Refused;
+        } else if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| has_keeper) {
             entry.approval = StartApproval::Requested;
             self.schedule_reconcile(site, 1);
         }

@@ -6,7 +6,7 @@ use plasmavmc_types::{
 
 use crate::setup::{Delays, DiskSetup, HostSetup, SimSetup, VmSetup};
 use crate::world::external::ExternalEvent;
-use crate::world::replicas::StorageFault;
+use crate::world::replicas::{DiskRequest, StorageFault};
 
 /// A line that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -315,6 +315,9 @@ impl ScenarioParser {
             ["timings", changed @ ..] => ExternalEvent::Timings(self.timings(changed)?),
             ["recover", name, from] => ExternalEvent::Recover(vm(name)?, host(from)?),
             [word, on] if let Some(fault) = StorageFault::from_name(word) => ExternalEvent::Storage(host(on)?, fault),
+            [word, name] if let Some(request) = DiskRequest::from_name(word) => {
+                ExternalEvent::Disks(vm(name)?, request)
+            }
             ["heal"] => ExternalEvent::Heal,
             other => return Err(format!("{} is no command", other.join(" "))),
         })
@@ -339,6 +342,7 @@ impl ScenarioParser {
                 interrupt_percent: 0,
                 guests_idle_from_ms: u64::MAX,
                 guards_hang: false,
+                has_disk_jobs: self.events.iter().any(|(_, it)| matches!(it, ExternalEvent::Disks(..))),
             },
             from_ms: self.from_ms.or(first).unwrap_or(0),
             events: self.events,

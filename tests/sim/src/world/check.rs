@@ -147,6 +147,7 @@ impl World {
         }
         for put in &txn.change.puts {
             match put {
+                Entry::Snapshots(vm, points) => self.check_restore_points(before, *vm, points),
                 // Only its consequences are checked: the source writes both for the destination.
                 Entry::Placement(..) | Entry::Status(..) if txn.label == MIGRATION_COMMIT_LABEL => {}
                 Entry::Placement(vm, placement) => self.check_placement(before, txn, *vm, placement),
@@ -411,6 +412,10 @@ impl World {
             let is_on = record.value.power() == DesiredPower::On && !record.value.is_deleted();
             if status.is_some_and(|status| no_space_reason(status).is_some()) {
                 missing.push(format!("{name} waits for room, and there is some"));
+            }
+            let points = known.restore_points.as_ref().map(|points| &points.value);
+            if let Some(job) = points.and_then(|it| it.stopped_by.or(it.replacing)) {
+                missing.push(format!("{name} still waits for job {job}"));
             }
             if !is_on {
                 let is_off = matches!(state, None | Some(ObservedState::Stopped));

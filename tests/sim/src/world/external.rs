@@ -3,12 +3,11 @@
 mod describe;
 
 use plasmavmc_core::migration;
+use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::cancel::cancel;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::{admit_delete, admit_operation};
-use plasmavmc_core::vms::visible;
 use plasmavmc_types::{
     Departure, DeparturePolicy, HaPolicy, HostMode, ObservedState, OperationKind, PauseCause, QemuExit, Timings, VmId,
     VmSpecFields,
@@ -18,7 +17,7 @@ use crate::breaks::Break;
 use crate::ids;
 use crate::store::{SimTxn, TxnAuthor};
 use crate::world::host::{SimQemu, SimRunState};
-use crate::world::replicas::StorageFault;
+use crate::world::replicas::{DiskRequest, StorageFault};
 use crate::world::{SimEvent, World};
 
 /// How long guests may take to power off before their host goes down.
@@ -96,6 +95,7 @@ pub enum ExternalEvent {
     Storage(usize, StorageFault),
     /// An admin recovers a VM from the older replica on this host.
     Recover(u64, usize),
+    Disks(u64, DiskRequest),
     Heal,
 }
 
@@ -263,6 +263,7 @@ impl World {
             ExternalEvent::Operation(number, kind) => self.admit_operation(ids::vm(*number), *kind, false, now_ms),
             ExternalEvent::Migrate(number, site) => self.migration_transaction(ids::vm(*number), *site, now_ms),
             ExternalEvent::Recover(number, site) => self.recover_from_replica(ids::vm(*number), *site),
+            ExternalEvent::Disks(number, request) => self.disk_request_transaction(ids::vm(*number), *request, now_ms),
             ExternalEvent::Cancel(number) => {
                 let open = view.open_operations(ids::vm(*number));
                 let vm = view.vms.get(&ids::vm(*number));
@@ -337,22 +338,18 @@ impl World {
 
     fn admit_operation(&mut self, vm: VmId, kind: OperationKind, force: bool, now_ms: u64) -> Option<Transaction> {
         let view = self.store.latest_view().clone();
-        let known = view.vms.get(&vm)?;
         let heartbeat_ages = self
             .store
             .leader
             .map(|leader| self.heartbeat_ages(leader))
             .unwrap_or_default();
-        let visible_state = visible::vm(&view, &heartbeat_ages, vm);
-        let open = view.open_operations(vm);
-        let admitted = match kind {
-            OperationKind::Delete => admit_delete(force, known, &open, &visible_state),
-            kind => admit_operation(kind, known, &open, &visible_state),
+        let action = VmAction {
+            force_delete: force,
+            ..VmAction::new(vm, kind)
         };
-        let admission = admitted.ok()?;
-        self.operations += 1;
-        let operation = admission.operation(ids::operation(self.operations), kind, vm, known.name()?.clone(), now_ms);
-        Some(admission.into_transaction(operation))
+        let change = action.begin(&view, &heartbeat_ages, ids::operation(self.operations + 1), now_ms);
+        self.operations += u64::from(change.is_ok());
+        change.ok()
     }
 
     fn migration_transaction(&mut self, vm: VmId, site: usize, now_ms: u64) -> Option<Transaction> {

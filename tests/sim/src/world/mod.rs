@@ -75,6 +75,10 @@ pub struct SimCounters {
     pub cold_starts: u64,
     pub handovers: u64,
     pub merges: u64,
+    /// Reverts and restores.
+    pub replacements: u64,
+    pub backups: u64,
+    pub moves: u64,
     /// Blocks that have rotted, repairs, and rot that may stay because nothing could decide against it.
     pub rotted: u64,
     pub repairs: u64,
@@ -101,6 +105,9 @@ impl std::ops::AddAssign for SimCounters {
         self.cold_starts += other.cold_starts;
         self.handovers += other.handovers;
         self.merges += other.merges;
+        self.replacements += other.replacements;
+        self.backups += other.backups;
+        self.moves += other.moves;
         self.rotted += other.rotted;
         self.repairs += other.repairs;
         self.rot_excused += other.rot_excused;

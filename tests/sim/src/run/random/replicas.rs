@@ -8,7 +8,7 @@ use crate::breaks::Break;
 use crate::rng::Rng;
 use crate::setup::SimSetup;
 use crate::world::external::ExternalEvent;
-use crate::world::replicas::StorageFault;
+use crate::world::replicas::{DiskRequest, StorageFault};
 
 /// It has its own random numbers, so that the other events of a seed stay the same.
 pub(super) fn add_rot(setup: &SimSetup, broken: Option<Break>, events: &mut Vec<(u64, ExternalEvent)>) {
@@ -26,6 +26,42 @@ pub(super) fn add_rot(setup: &SimSetup, broken: Option<Break>, events: &mut Vec<
         if broken == Some(Break::ResyncUnverified) {
             let other = (site + 1) % setup.hosts.len();
             events.push((at_ms + 1, ExternalEvent::Storage(other, StorageFault::DamageHeaders)));
+        }
+    }
+}
+
+/// It has its own random numbers, too.
+pub(super) fn add_jobs(setup: &SimSetup, broken: Option<Break>, events: &mut Vec<(u64, ExternalEvent)>) {
+    use DiskRequest::{BackUp, DeleteSnapshot, DeleteUndo, Move, Restore, Revert, Undo};
+    let mut rng = Rng::new(setup.seed ^ 0x10b5);
+    // A VM cannot be moved while it has something to undo.
+    let requests: &[DiskRequest] = match broken.map_or(rng.percent_chance(35), Break::affects_moves) {
+        true => &[Move, Move, BackUp, DeleteSnapshot],
+        false => &[
+            Revert,
+            Revert,
+            BackUp,
+            BackUp,
+            BackUp,
+            Restore,
+            Undo,
+            DeleteSnapshot,
+            DeleteUndo,
+            Move,
+        ],
+    };
+    for _ in 0..rng.in_range((3, 16)) {
+        let (vm, request) = (
+            rng.index(setup.vms.len()) as u64 + 1,
+            requests[rng.index(requests.len())],
+        );
+        let at_ms = rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS - 1));
+        events.push((at_ms, ExternalEvent::Disks(vm, request)));
+        // A user may want something else meanwhile.
+        let kinds = [OperationKind::Start, OperationKind::Stop { force: true }];
+        if let Some(kind) = kinds.get(rng.index(12)) {
+            let at_ms = (at_ms + rng.below(2000)).min(HEAL_AT_MS - 1);
+            events.push((at_ms, ExternalEvent::Operation(vm, *kind)));
         }
     }
 }

@@ -25,6 +25,7 @@ impl ExternalEvent {
                 | ExternalEvent::Migrate(..)
                 | ExternalEvent::Cancel(_)
                 | ExternalEvent::Recover(..)
+                | ExternalEvent::Disks(..)
         )
     }
 }
@@ -96,6 +97,7 @@ impl World {
             ExternalEvent::Timings(timings) => describe_timings(timings),
             ExternalEvent::Storage(site, fault) => format!("{} {}", fault.name(), host(site)),
             ExternalEvent::Recover(number, site) => format!("recover {} {}", vm(number), host(site)),
+            ExternalEvent::Disks(number, request) => format!("{} {}", request.name(), vm(number)),
             ExternalEvent::Heal => "heal".to_owned(),
         }
     }

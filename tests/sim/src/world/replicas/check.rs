@@ -10,6 +10,8 @@
 //!                                   no rot is left, unless it is reported or had no intact copy to be compared with
 //! ```
 
+mod points;
+
 use std::collections::BTreeMap;
 
 use plasmavmc_core::replicas::accept::accept_stale_replica;
@@ -19,9 +21,10 @@ use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{HostId, Incarnation, PauseCause, ReplicaRecord, ReplicaState, VmId};
+use plasmavmc_types::{HostId, Incarnation, OperationId, PauseCause, ReplicaRecord, ReplicaState, VmId};
 
 use super::BLOCKS_PER_VM;
+use super::backup::BackupContent;
 use super::io::{IoError, IoRequest};
 use crate::store::TxnAuthor;
 use crate::world::World;
@@ -41,6 +44,10 @@ pub struct WriteLedger {
     read_at_start: Vec<u64>,
     /// When the replica of a host was marked as surplus.
     surplus_since_ms: BTreeMap<HostId, u64>,
+    /// The content at each seal, in each backup, and before each replacement.
+    seals: BTreeMap<OperationId, [u64; BLOCKS_PER_VM]>,
+    backups: BTreeMap<OperationId, BackupContent>,
+    replaced: BTreeMap<OperationId, [Vec<u64>; BLOCKS_PER_VM]>,
     has_rotted: bool,
     /// Rot was copied up and then sent or merged before a comparison was possible, or its intact copy was gone.
     may_keep_rot: bool,
@@ -54,6 +61,9 @@ impl Default for WriteLedger {
             incarnation: None,
             read_at_start: Vec::new(),
             surplus_since_ms: BTreeMap::new(),
+            seals: BTreeMap::new(),
+            backups: BTreeMap::new(),
+            replaced: BTreeMap::new(),
             has_rotted: false,
             may_keep_rot: false,
         }
@@ -219,6 +229,10 @@ impl World {
         let (Some(known), Some(ledger)) = (known, self.checker.ledgers.get(&vm)) else {
             return;
         };
+        let points = known.view.vms[&vm].restore_points.as_ref();
+        if points.is_some_and(|points| points.value.replacing.is_some()) {
+            return;
+        }
         let stale = self.sites.iter().find_map(|site| {
             let replica = known
                 .replica(site.host)

@@ -8,8 +8,9 @@ use plasmavmc_core::replicas::{ReplicaSet, primary, record, replica};
 use plasmavmc_core::snapshots::scrub;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, revision_of};
-use plasmavmc_types::{HostId, ReplicaEpoch, VmId};
+use plasmavmc_types::{HostId, OperationId, ReplicaEpoch, VmId};
 
+use super::jobs::{self, Jobs};
 use super::owner::SimOwner;
 use super::primary::{Primary, Resync};
 use super::storage::{Damage, NbdExport, ReplicaFile};
@@ -46,7 +47,7 @@ pub(super) enum PostCommitAction {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct PendingCommit {
+pub(super) struct PendingCommit {
     number: u64,
     deadline_ms: u64,
     outcome: Option<TxnOutcome>,
@@ -60,7 +61,10 @@ pub struct Keeper {
     pub(super) flushed_at: Option<ReplicaEpoch>,
     pub(super) offline_resync: Option<Resync>,
     pub(super) seal: Option<Sealing>,
+    /// The last seal that has succeeded.
+    pub(super) sealed_job: Option<OperationId>,
     pub(super) owner: SimOwner,
+    pub(super) jobs: Jobs,
     pub(super) next_scrub_ms: u64,
     /// Of the seal or the owner. The keeper does not wait for it.
     commit_beside: Option<PendingCommit>,
@@ -104,14 +108,13 @@ impl World {
                 return;
             };
             let keeper = server.keepers.remove(&vm);
-            if !view
-                .vms
-                .get(&vm)
-                .is_some_and(|stored| record::needs_keeper(stored, host))
-            {
+            let is_keeper = view.vms.get(&vm).is_some_and(|it| record::needs_keeper(it, host));
+            if !is_keeper {
                 self.sites[site].storage.close_exports(vm);
                 self.answer_start_request(site, vm, StartApproval::Refused);
-                continue;
+                if !self.setup.has_disk_jobs || !jobs::has_work(view, vm, host) {
+                    continue;
+                }
             }
             let mut keeper = keeper.unwrap_or_default();
             if keeper.next_step_ms <= self.now_ms {
@@ -125,7 +128,13 @@ impl World {
                     host,
                     vm,
                 };
-                if step.run() {
+                let has_worked = step.world.setup.has_disk_jobs && step.step_jobs();
+                let has_kept = if is_keeper {
+                    step.run()
+                } else {
+                    step.run_without_replicas()
+                };
+                if has_worked || has_kept {
                     let duration_ms = self.rng.in_range(self.setup.delays.action);
                     keeper.next_step_ms = self.now_ms + duration_ms;
                     self.maybe_fail_host(vm);
@@ -145,10 +154,11 @@ impl World {
             .server
             .as_mut()
             .and_then(|server| server.keepers.get_mut(&vm));
-        let mut pending = keeper
-            .into_iter()
-            .flat_map(|it| it.commit.iter_mut().chain(&mut it.commit_beside));
-        if let Some(commit) = pending.find(|commit| commit.number == number) {
+        let found = keeper.and_then(|it| {
+            let own = it.commit.iter_mut().chain(&mut it.commit_beside);
+            own.chain(it.jobs.commits()).find(|commit| commit.number == number)
+        });
+        if let Some(commit) = found {
             commit.outcome = Some(outcome);
             self.schedule_reconcile(site, 1);
         }
@@ -202,7 +212,8 @@ impl KeeperStep<'_> {
             return self.refuse_vm_start();
         }
         let Some(known) = known else {
-            return self.create_replica_record(qemu, is_starting);
+            let is_sealing = self.world.setup.has_disk_jobs && self.run_without_replicas();
+            return is_sealing || self.create_replica_record(qemu, is_starting);
         };
         let is_at_rest = known.primary() == self.host
             && qemu.is_none()
@@ -233,6 +244,13 @@ impl KeeperStep<'_> {
         }
     }
 
+    /// While a VM is moved to another pool, and until it has a new record.
+    fn run_without_replicas(&mut self) -> bool {
+        (self.keeper.primary, self.keeper.offline_resync) = (None, None);
+        self.step_owner();
+        self.step_seal()
+    }
+
     fn refuse_vm_start(&mut self) -> bool {
         self.world
             .answer_start_request(self.site, self.vm, StartApproval::Refused);
@@ -253,47 +271,61 @@ impl KeeperStep<'_> {
     }
 
     pub fn commit(&mut self, change: Transaction, then: PostCommitAction) -> bool {
-        self.keeper.commit = Some(PendingCommit {
-            number: self.propose(change),
+        let commit = self.begin_commit(change, TxnAuthor::Keeper(self.site));
+        self.keeper.commit = Some(PendingCommit { then, ..commit });
+        true
+    }
+
+    pub fn begin_commit(&mut self, change: Transaction, author: TxnAuthor) -> PendingCommit {
+        PendingCommit {
+            number: self.propose_as(change, author),
             deadline_ms: self.world.now_ms + COMMIT_TIMEOUT_MS,
             outcome: None,
-            then,
-        });
-        true
+            then: PostCommitAction::Nothing,
+        }
+    }
+
+    /// `None`: it is under way, or the view does not show it yet.
+    pub fn commit_outcome(&self, commit: &PendingCommit) -> Option<TxnOutcome> {
+        match commit.outcome {
+            Some(TxnOutcome::Done(revision)) if revision <= self.view.revision => commit.outcome,
+            _ if self.world.now_ms >= commit.deadline_ms => Some(TxnOutcome::Unknown),
+            Some(TxnOutcome::Raced) if self.is_view_current() => commit.outcome,
+            _ => None,
+        }
     }
 
     /// Commits a change, if there is one, and decides it again after a race. `None`: call this again later.
     pub fn commit_beside(&mut self, decide: impl FnOnce() -> Option<Transaction>) -> Option<bool> {
         if let Some(commit) = self.keeper.commit_beside.take() {
-            match commit.outcome {
-                Some(TxnOutcome::Done(revision)) if revision <= self.view.revision => return Some(true),
-                _ if self.world.now_ms >= commit.deadline_ms => return Some(false),
-                Some(TxnOutcome::Raced) if self.is_view_current() => {}
-                _ => {
+            match self.commit_outcome(&commit) {
+                Some(TxnOutcome::Done(_)) => return Some(true),
+                Some(TxnOutcome::Unknown) => return Some(false),
+                Some(TxnOutcome::Raced) => {}
+                None => {
                     self.keeper.commit_beside = Some(commit);
                     return None;
                 }
             }
         }
         let Some(change) = decide() else { return Some(true) };
-        self.keeper.commit_beside = Some(PendingCommit {
-            number: self.propose(change),
-            deadline_ms: self.world.now_ms + COMMIT_TIMEOUT_MS,
-            outcome: None,
-            then: PostCommitAction::Nothing,
-        });
+        self.keeper.commit_beside = Some(self.begin_commit(change, TxnAuthor::Keeper(self.site)));
         None
     }
 
     /// Sends a transaction without waiting for it, and returns its number.
-    pub fn propose(&mut self, mut change: Transaction) -> u64 {
+    pub fn propose(&mut self, change: Transaction) -> u64 {
+        self.propose_as(change, TxnAuthor::Keeper(self.site))
+    }
+
+    fn propose_as(&mut self, mut change: Transaction, author: TxnAuthor) -> u64 {
         self.world.check_transaction(&change);
         self.falsify_commit(&mut change);
         let world = &mut *self.world;
         let number = world.store.next_id();
         let is_late = !world.healed && world.rng.percent_chance(world.setup.interrupt_percent * 2);
         let delay_ms = if is_late { world.rng.in_range((1000, 9000)) } else { 0 };
-        let txn = SimTxn::new(change, TxnAuthor::Keeper(self.site), "replicas");
+        let txn = SimTxn::new(change, author, "replicas");
         world.propose_txn_after(delay_ms, self.site, txn, ReplyTo::Keeper { vm: self.vm, number });
         number
     }

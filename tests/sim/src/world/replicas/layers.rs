@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::disks::compare::LOST;
 use plasmavmc_core::disks::{Checksums, DiskFiles, LayerFile, Table};
+use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::{ACTIVE, LayerTree};
 use plasmavmc_types::ShortName;
 
@@ -138,6 +139,13 @@ impl SealedLayers {
         Some(())
     }
 
+    pub fn remove_unused(&mut self, trusted: &TrustedSeals) {
+        for tag in self.tree.clone().unused(trusted) {
+            self.tree.0.remove(tag);
+            self.files.remove(tag);
+        }
+    }
+
     pub fn lose_page_cache(&mut self) {
         self.files
             .values_mut()
@@ -199,19 +207,24 @@ impl ReplicaFile {
         self.layers.active_suspects.clear();
     }
 
-    pub fn inspect(&self, headroom_bytes: u64) -> DiskFiles {
-        let file = |blocks: usize, table| LayerFile {
+    pub fn inspect(&self, headroom_bytes: u64, linked: &BTreeSet<String>) -> DiskFiles {
+        let file = |tag: &str, blocks: usize, table| LayerFile {
             used_bytes: blocks as u64 * BLOCK_BYTES,
-            has_other_link: false,
+            has_other_link: linked.contains(tag),
             table,
         };
         let sealed = self.layers.files.iter();
-        let sealed = sealed.map(|(tag, it)| (tag.clone(), file(it.cached.len(), it.table.as_ref().map(|it| it.0))));
+        let sealed = sealed.map(|(tag, it)| {
+            (
+                tag.clone(),
+                file(tag, it.cached.len(), it.table.as_ref().map(|it| it.0)),
+            )
+        });
         DiskFiles {
             name: disk_name(),
             tree: self.layers.tree.clone(),
             layers: sealed
-                .chain([(ACTIVE.to_owned(), file(self.active_blocks().len(), None))])
+                .chain([(ACTIVE.to_owned(), file(ACTIVE, self.active_blocks().len(), None))])
                 .collect(),
             headroom_bytes,
         }

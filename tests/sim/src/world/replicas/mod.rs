@@ -7,22 +7,27 @@
 //!   primary   the keeper beside a running QEMU: attaches, syncs and detaches replicas
 //!   layers    sealed layers and their checksums
 //!   owner     merges, comparisons and scrubs;  transfer: seals and resyncs
+//!   jobs      operations on disks;  replace: reverts and restores;  backup;  moving: to another pool
 //!   check     which data each replica must have
 //!   breaks    disabled rules
 //! ```
 //! The decisions come from [`plasmavmc_core::replicas`] and [`plasmavmc_core::disks`]. The rest models files and QEMU.
 
+mod backup;
 mod breaks;
 mod check;
 mod io;
+mod jobs;
 mod keeper;
 mod layers;
 mod owner;
 mod primary;
+mod replace;
 mod storage;
 mod transfer;
 
 pub use check::WriteLedger;
+pub use jobs::DiskRequest;
 pub use keeper::{Keeper, StartApproval};
 pub use storage::{Storage, StorageFault};
 

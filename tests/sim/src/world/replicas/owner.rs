@@ -32,9 +32,19 @@ pub(super) struct SimOwner {
     next_round_ms: u64,
     seen_revision: u64,
     awaits_seal: bool,
+    /// A backup waits for checksums. `true`: a round has begun since it asked.
+    waiter: Option<bool>,
 }
 
 impl SimOwner {
+    pub fn ask_for_checksums(&mut self) {
+        self.waiter = Some(false);
+    }
+
+    pub fn has_waiter(&self) -> bool {
+        self.waiter.is_some()
+    }
+
     pub fn is_merging(&self) -> bool {
         matches!(&self.round, Some((_, Action::Merge(merge))) if merge.step != MergeStep::MoveChecksums)
     }
@@ -68,6 +78,9 @@ impl KeeperStep<'_> {
             sim.owner.record(&input, &action, outcome);
             sim.round = sim.owner.next_action(&input).map(|action| (role, action));
             sim.next_round_ms = self.world.now_ms + sim.owner.pause_ms();
+            if sim.round.is_none() && sim.owner.has_checked_layers() && sim.waiter.take_if(|it| *it).is_some() {
+                sim.owner.release_readers(view, self.vm);
+            }
             sim.tree = self
                 .file(self.site)
                 .map(|file| file.layers.tree.clone())
@@ -88,12 +101,17 @@ impl KeeperStep<'_> {
         let revision = stored.map_or(0, |it| {
             revision_of(it.restore_points.as_ref()).max(revision_of(it.replicas.as_ref()))
         });
-        let is_due = revision != sim.seen_revision || self.world.now_ms >= sim.next_round_ms;
+        let is_due =
+            revision != sim.seen_revision || sim.waiter == Some(false) || self.world.now_ms >= sim.next_round_ms;
         if is_due && self.keeper.seal.is_none() && self.is_view_current() {
             (sim.seen_revision, sim.next_round_ms) = (revision, self.world.now_ms + 500);
             let Some(role) = disks::role(self.view, self.vm, self.host) else {
+                if sim.waiter.take().is_some() {
+                    sim.owner.release_readers(view, self.vm);
+                }
                 return;
             };
+            sim.waiter = sim.waiter.map(|_| true);
             let input = self.owner_input(view, role);
             sim.owner.begin_round(&input);
             sim.round = sim.owner.next_action(&input).map(|action| (role, action));
@@ -193,20 +211,16 @@ impl KeeperStep<'_> {
         }
         let (trusted, id) = (TrustedSeals::for_vm(self.view, self.vm), self.world.store.next_id());
         let skips_comparisons = self.world.has_break(Break::MergeBeforeCompare);
+        let linked = self.world.sites[self.site].storage.linked_layers(self.vm);
         let file = self.file(self.site)?;
         match action {
             Action::Inspect => {
-                let mut found = file.inspect(headroom_bytes);
+                let mut found = file.inspect(headroom_bytes, &linked);
                 let tables = found.layers.values_mut().filter_map(|it| it.table.as_mut());
                 tables.for_each(|table| table.is_compared |= skips_comparisons);
                 return Some(Outcome::Inspected(vec![found]));
             }
-            Action::Prune => {
-                for tag in file.layers.tree.clone().unused(&trusted) {
-                    file.layers.tree.0.remove(tag);
-                    file.layers.files.remove(tag);
-                }
-            }
+            Action::Prune => file.layers.remove_unused(&trusted),
             Action::Seal(_) => file.seal(snapshots::tag(crate::ids::operation(id))),
             Action::Record(layer, _) => file.layers.record_checksums(&layer.tag, id)?,
             Action::Compare(layer, seal, peers) => return self.compare(&layer.tag, *seal, peers),
@@ -334,6 +348,9 @@ impl KeeperStep<'_> {
         }
         if undecided > 0 {
             self.world.check_difference(self.site, self.vm);
+        }
+        if let Some(change) = scrub::note_wrong_checksums(self.view, self.vm, self.host).filter(|_| !damaged.is_empty()) {
+            self.propose(change);
         }
         let (table, entries) = self.file(self.site)?.layers.files.get_mut(tag)?.table.as_mut()?;
         entries.extend(&damaged);

@@ -1,15 +1,16 @@
 //! The local pool of a host, and its faults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{ReplicaEpoch, VmId};
+use plasmavmc_types::{OperationId, ReplicaEpoch, VmId};
 
 use super::BLOCKS_PER_VM;
 use super::io::BlockGraph;
 use super::layers::SealedLayers;
+use super::replace::SideFiles;
 use crate::breaks::Break;
 use crate::world::external::ExternalEvent;
 use crate::world::{SimEvent, World};
@@ -67,6 +68,8 @@ pub(super) struct NbdExport {
 #[derive(Debug, Clone, Default)]
 pub struct Storage {
     pub(super) files: BTreeMap<VmId, ReplicaFile>,
+    /// By the job that has made them.
+    pub(super) side_files: BTreeMap<(VmId, OperationId), SideFiles>,
     /// By the key that QEMU needs to connect.
     pub(super) exports: BTreeMap<u64, NbdExport>,
     pub(super) graphs: BTreeMap<VmId, BlockGraph>,
@@ -87,6 +90,15 @@ impl Storage {
 
     pub(super) fn can_open(&self, vm: VmId) -> bool {
         self.files.get(&vm).is_some_and(|file| file.damage.is_none())
+    }
+
+    /// The layers that also belong to replaced disks.
+    pub(super) fn linked_layers(&self, vm: VmId) -> BTreeSet<String> {
+        let replaced = self.side_files.iter().filter_map(|((of, _), files)| match files {
+            SideFiles::Replaced(file) if *of == vm => Some(file.layers.files.keys().cloned()),
+            _ => None,
+        });
+        replaced.flatten().collect()
     }
 
     fn raise_stamp(&mut self) {
@@ -181,6 +193,7 @@ impl World {
             }
             StorageFault::ReplacePool if !is_on => {
                 (storage.stamp, storage.files) = storage.backup.take().unwrap_or_default();
+                storage.side_files.clear();
                 storage.has_lost_data = true;
             }
             StorageFault::BackUpPool | StorageFault::ReplacePool => {}

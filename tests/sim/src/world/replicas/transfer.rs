@@ -86,12 +86,18 @@ impl KeeperStep<'_> {
 
     /// Returns whether the seal could begin.
     pub fn begin_seal(&mut self, purpose: SealPurpose) -> bool {
-        let is_free = self.keeper.seal.is_none() && !self.keeper.has_lent_files() && !self.keeper.owner.is_merging();
-        let is_switching = ReplicaSet::for_vm(self.view, self.vm).is_none_or(|set| set.is_switching_over());
-        if !is_free || is_switching || !self.is_view_current() || self.keeper.is_committing_beside() {
-            return false;
+        self.can_seal() && {
+            let id = crate::ids::operation(self.world.store.next_id());
+            self.begin_seal_as(id, purpose)
         }
-        let id = crate::ids::operation(self.world.store.next_id());
+    }
+
+    pub fn can_seal(&self) -> bool {
+        let is_switching = ReplicaSet::for_vm(self.view, self.vm).is_some_and(|set| set.is_switching_over());
+        self.can_lock_files() && !is_switching && !self.keeper.is_committing_beside()
+    }
+
+    pub fn begin_seal_as(&mut self, id: OperationId, purpose: SealPurpose) -> bool {
         self.keeper.seal = Sealing::begin(self.view, self.vm, self.host, id, purpose).ok();
         self.keeper.seal.is_some()
     }
@@ -121,6 +127,9 @@ impl KeeperStep<'_> {
         let excludes_keeper = seal
             .next_step()
             .is_some_and(|step| seal.is_off || matches!(step, SealStep::Switch | SealStep::Resume));
+        if seal.next_step().is_none() && !seal.has_failed() && seal.purpose != SealPurpose::Snapshot {
+            self.keeper.sealed_job = Some(seal.id);
+        }
         self.keeper.seal = seal.next_step().map(|_| seal);
         excludes_keeper
     }
@@ -170,7 +179,10 @@ impl KeeperStep<'_> {
                 on_replicas(is_halted)
             }
             SealStep::Switch | SealStep::SealOffline => {
-                self.file(site)?.seal(snapshots::tag(seal.id));
+                let file = self.file(site)?;
+                file.seal(snapshots::tag(seal.id));
+                let values = file.cached;
+                self.world.note_seal(vm, seal.id, values);
                 on_replicas(!seal.is_off || self.seal_replicas(seal))
             }
         })
@@ -200,6 +212,8 @@ impl KeeperStep<'_> {
             .ok()?;
         match commit {
             _ if seal.purpose != SealPurpose::Snapshot => {}
+            // Its operation would have excluded these.
+            _ if snapshots::disk_jobs(self.view, self.vm).any(|(_, work)| !work.only_reads()) => return None,
             SealCommit::Pin => {
                 change = seals::pin(self.view, self.vm, seal.id, &[seal.replicas(), &[self.host]].concat())
             }
@@ -209,14 +223,16 @@ impl KeeperStep<'_> {
         Some(change)
     }
 
-    /// Replaces the VM's snapshot by a new one.
+    /// Replaces the VM's snapshot by a new one. For reverts it keeps one more, so that the layers form a tree.
     fn add_snapshot(&self, confirm: &mut Transaction, seal: &Sealing) -> Option<()> {
         let set = ReplicaSet::for_vm(self.view, self.vm)?;
         for entry in &mut confirm.puts {
             match entry {
                 Entry::Snapshots(_, points) => {
-                    points.snapshots = vec![Snapshot {
-                        name: ShortName::new("snapshot").ok()?,
+                    let kept = points.snapshots.len().min(usize::from(self.world.setup.has_disk_jobs));
+                    points.snapshots.drain(..points.snapshots.len() - kept);
+                    points.snapshots.push(Snapshot {
+                        name: ShortName::new(format!("s{}", seal.id.as_uuid().as_u128() as u32)).ok()?,
                         description: String::new(),
                         job: seal.id,
                         created_at_ms: 0,
@@ -224,7 +240,7 @@ impl KeeperStep<'_> {
                         volumes: Vec::new(),
                         on_replicas: !seal.replicas().is_empty(),
                         hosts: [].into(),
-                    }];
+                    });
                 }
                 Entry::Replicas(_, record) => {
                     record
