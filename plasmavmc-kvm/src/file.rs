@@ -35,10 +35,6 @@ pub const FROZEN_MARKER: &str = "frozen";
 pub const HALTED_MARKER: &str = "halted";
 /// Exists while the guest agent may have frozen the guest's file systems for us.
 pub const QUIESCED_MARKER: &str = "quiesced";
-/// Exists while QEMU may mirror disks to another pool.
-pub const MIRROR_MARKER: &str = "mirroring";
-/// Exists while the guest must not execute, because its writes would miss the disk that it is being switched to.
-pub const SWITCH_MARKER: &str = "switching";
 
 /// QEMU listens for the device in a USB port.
 pub(crate) fn usb_socket(port: usize) -> String {

@@ -32,7 +32,7 @@ use crate::refused::PreflightError;
 use crate::replicas::graph::BlockGraph;
 
 /// How often a merge checks for cancellation.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A merge that has not advanced for so long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -55,8 +55,6 @@ pub enum LayerError {
     ChainMismatch(ShortName),
     #[error("disk {0} has too many layers: try again after deleted snapshots have been merged")]
     TooManyLayers(ShortName),
-    #[error("failed to copy disk {disk}: {problem}")]
-    MirrorFailed { disk: ShortName, problem: String },
     #[error("failed to merge two layers of disk {disk}: {problem}")]
     MergeFailed { disk: ShortName, problem: String },
 }
@@ -312,7 +310,7 @@ fn merge_job_id(disk: &ShortName) -> String {
 }
 
 /// The node that the guest's device uses.
-pub(crate) async fn device_node(qmp: &Qmp, disk: &ShortName) -> Result<String, QmpError> {
+async fn device_node(qmp: &Qmp, disk: &ShortName) -> Result<String, QmpError> {
     let has_top = query_block_graph(qmp).await?.has_node(&top_node(disk));
     Ok(if has_top { top_node(disk) } else { disk_node(disk) })
 }
@@ -373,8 +371,8 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bo
 pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), LayerError> {
     await_merge(qmp, disk, || true).await?;
     let prefix = layer_prefix(disk);
-    // Each round frees the nodes below. A merge adds one to those of the layers, and a mirror three.
-    for _ in 0..2 * MAX_LAYERS + 4 {
+    // Each round frees the nodes below. A merge adds one to those of the layers.
+    for _ in 0..2 * MAX_LAYERS + 1 {
         let graph = query_block_graph(qmp).await?;
         let Some(unused) = graph.roots().find(|node| node.starts_with(&prefix)) else {
             break;

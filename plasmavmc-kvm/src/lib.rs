@@ -23,7 +23,6 @@ pub mod images;
 pub mod launcher;
 pub mod layers;
 pub mod machine;
-pub mod mirror;
 pub mod nbd;
 pub mod pool_fs;
 pub mod preflight;

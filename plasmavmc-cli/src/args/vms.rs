@@ -132,7 +132,8 @@ pub enum VmCommand {
     /// Move the disks of a VM, with their snapshots, to another pool
     ///
     /// The VM keeps running. A replicated VM gets a new replica afterwards, and is not protected
-    /// until that is in sync. To move the first disk of a VM with UEFI or a TPM, stop the VM.
+    /// until that is in sync. Stop the VM to move disks into or out of Ceph, or to move the first
+    /// disk of a VM with UEFI or a TPM.
     #[command(
         after_help = "Examples:\n  plasmavmc vm move-disk web fast\n  plasmavmc vm move-disk web archive --disk logs"
     )]

@@ -87,28 +87,16 @@ pub enum Completion {
     Thaw,
     Move,
     Replacement,
-    /// QEMU still mirrors disks for a move that has ended.
-    CloseMirror,
-}
-
-/// What the VM's QEMU on this host is in the middle of.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct QemuMarks {
-    pub is_quiesced: bool,
-    pub is_mirroring: bool,
 }
 
 /// In the order in which they are done. One that fails does not hold up the others.
-pub fn completions(view: &ClusterView, vm: VmId, host: HostId, qemu: QemuMarks) -> Vec<Completion> {
+pub fn completions(view: &ClusterView, vm: VmId, host: HostId, is_quiesced: bool) -> Vec<Completion> {
     let next = if snapshots::disk_move::pending(view, vm, host).is_some() {
         Some(Completion::Move)
-    } else if pending_rename(view, vm, host).is_some() {
-        Some(Completion::Replacement)
     } else {
-        let has_move = view.vms.get(&vm).is_some_and(|vm| vm.disk_move().is_some());
-        (qemu.is_mirroring && !has_move).then_some(Completion::CloseMirror)
+        pending_rename(view, vm, host).map(|_| Completion::Replacement)
     };
-    let thaw = qemu.is_quiesced.then_some(Completion::Thaw);
+    let thaw = is_quiesced.then_some(Completion::Thaw);
     thaw.into_iter().chain(next).collect()
 }
 

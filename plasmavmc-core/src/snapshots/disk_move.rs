@@ -7,6 +7,8 @@
 //! ```
 //! Until the commit, any failure ends the move. Afterwards the host retries until it is done.
 //!
+//! Ceph has no layers. A move into or out of it copies the content of the disks, and the VM cannot start meanwhile.
+//!
 //! Must never: start or relocate a VM whose data is in both pools.
 
 use std::collections::BTreeSet;
@@ -21,7 +23,7 @@ use crate::failover::ha;
 use crate::replicas::ReplicaSet;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::Rejection;
 
 pub const FIRMWARE_IS_OPEN: &str =
@@ -60,10 +62,15 @@ pub fn firmware_pools(record: &DiskMove, moved: &VmSpec) -> BTreeSet<PoolName> {
 }
 
 /// Whether a move copies the content of the disks instead of their layers, which one of its pools does not have.
-pub fn is_mirrored(view: &ClusterView, record: &DiskMove) -> bool {
+pub fn copies_content(view: &ClusterView, record: &DiskMove) -> bool {
     let mut sources = record.sources.iter().filter_map(Disk::own_volume);
     !view.pool_capabilities(&record.pool).has_layers
         || sources.any(|volume| !view.pool_capabilities(&volume.pool).has_layers)
+}
+
+/// Whether a VM has such a move.
+pub(super) fn is_copying_content(view: &ClusterView, vm: &VmView) -> bool {
+    vm.disk_move().is_some_and(|record| copies_content(view, record))
 }
 
 /// The move that this host has to complete.
@@ -128,23 +135,23 @@ impl VmDisks<'_> {
             phase: DiskMovePhase::Copying,
             problem: None,
         };
-        self.check_move(&record).map(|()| record)
+        self.check_move(&record)?;
+        match self.content_obstacle().filter(|_| copies_content(self.view, &record)) {
+            Some(why) => Err(self.cannot_move(why)),
+            None => Ok(record),
+        }
     }
 
-    /// Why the disks cannot be mirrored now.
-    fn mirror_obstacle(&self, record: &DiskMove) -> Option<String> {
-        let is_moved = |volume: &Volume| {
-            record
-                .sources
-                .iter()
-                .any(|disk| volume.matches_location(&disk.location))
-        };
-        let snapshots = restore_points(self.view, self.id()).snapshots;
-        if let Some(snapshot) = snapshots.iter().find(|it| it.volumes.iter().any(is_moved)) {
+    /// Why the content of the disks cannot be copied now. Once such a move has begun, it keeps all of this out.
+    fn content_obstacle(&self) -> Option<String> {
+        if let Some(snapshot) = restore_points(self.view, self.id()).snapshots.first() {
             let name = &snapshot.name;
             return Some(format!(
                 "snapshots cannot move into or out of Ceph. Delete snapshot {name} first"
             ));
+        }
+        if !self.is_off() {
+            return Some("they can move into or out of Ceph only while the VM is stopped. Stop it first".to_owned());
         }
         let reads_disks = |work: &DiskTask| matches!(work, DiskTask::Backup { .. } | DiskTask::Export);
         let (other, _) = disk_jobs(self.view, self.id()).find(|(_, work)| reads_disks(work))?;
@@ -171,13 +178,12 @@ impl VmDisks<'_> {
             )
         } else if spec.has_firmware_state()
             && !self.is_off()
+            && !copies_content(self.view, record)
             && self.disks().first().is_some_and(|first| sources.contains(first))
         {
             FIRMWARE_IS_OPEN.to_owned()
         } else if restore_points(self.view, self.id()).replaced.is_some() {
             "snapshot undo cannot go along. Delete it first".to_owned()
-        } else if let Some(why) = self.mirror_obstacle(record).filter(|_| is_mirrored(self.view, record)) {
-            why
         } else if disk_jobs(self.view, self.id()).any(|(_, work)| *work == DiskTask::Scrub) {
             "a scrub is in progress. Wait for it to finish".to_owned()
         } else if self.vm.disk_copy().is_some() {
@@ -302,11 +308,60 @@ mod tests {
 
     use super::*;
     use crate::samples::{Cluster, operation_id, vm_id};
-    use crate::snapshots::tests::{disk, name};
+    use crate::snapshots::start_blocker;
+    use crate::snapshots::tests::{change, disk, name, with_disk};
+    use crate::stored::{CephSource, PoolRecord, RemoteStorage};
+
+    pub fn fast() -> PoolName {
+        PoolName::new("fast").unwrap()
+    }
+
+    /// VM 1 on host 1, which also has the pool `fast`.
+    pub fn with_pool(is_ceph: bool, state: ObservedState) -> Cluster {
+        let host = Cluster::default().with_host(1, |fields| fields.facts.pools = vec![fast()]);
+        let mut cluster = with_disk(host, 1, 1);
+        let source = CephSource {
+            pool: "vms".to_owned(),
+            monitors: Vec::new(),
+            user: String::new(),
+            key: String::new(),
+        };
+        let record = PoolRecord {
+            remote: is_ceph.then_some(RemoteStorage::Ceph(source)),
+            ..PoolRecord::default()
+        };
+        cluster.view.put(record.entry(&fast()), 1);
+        if state == ObservedState::Stopped {
+            cluster = cluster.with_power_off(1);
+        }
+        cluster.with_vm_status(1, |fields| {
+            fields.process = (state == ObservedState::Running).then(crate::samples::qemu_process);
+            fields.state = state;
+            fields.volumes = [disk("root").own_volume().unwrap()].into();
+        })
+    }
+
+    pub fn begin_move(cluster: &mut Cluster) -> Result<(), Rejection> {
+        let record = VmDisks::for_vm(&cluster.view, vm_id(1))?.admit_move(operation_id(1), &[], &fast())?;
+        change(cluster, 1, |points| points.disk_move = Some(record));
+        Ok(())
+    }
+
+    #[test]
+    fn only_a_move_into_ceph_needs_a_stopped_vm_and_keeps_it_from_starting() {
+        let refusal = begin_move(&mut with_pool(true, ObservedState::Running)).unwrap_err();
+        assert!(refusal.message.ends_with("Stop it first"), "{refusal}");
+        begin_move(&mut with_pool(false, ObservedState::Running)).unwrap();
+        for is_ceph in [false, true] {
+            let mut cluster = with_pool(is_ceph, ObservedState::Stopped);
+            begin_move(&mut cluster).unwrap();
+            assert_eq!(start_blocker(&cluster.view, vm_id(1)).is_some(), is_ceph);
+        }
+    }
 
     #[test]
     fn a_move_that_would_leave_a_disk_behind_because_it_is_not_created_yet_is_refused() {
-        let fast = PoolName::new("fast").unwrap();
+        let fast = fast();
         let admit = |extra: Disk, names: &[ShortName]| {
             let cluster = Cluster::default()
                 .with_host(1, |fields| fields.facts.pools = vec![fast.clone()])

@@ -139,10 +139,12 @@ pub fn is_vm_steady(view: &ClusterView, vm: VmId) -> bool {
 
 /// Why a VM does not start now.
 pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
-    let points = &view.vms.get(&vm)?.restore_points.as_ref()?.value;
+    let stored = view.vms.get(&vm)?;
+    let points = &stored.restore_points.as_ref()?.value;
     let is_open = |id| disk_jobs(view, vm).any(|(job, _)| job.id == id);
+    let is_moving = stored.is_switching_pools() || disk_move::is_copying_content(view, stored);
     match points.replacing {
-        _ if view.vms.get(&vm)?.is_switching_pools() => Some("its disks are being moved to another pool"),
+        _ if is_moving => Some("its disks are being moved to another pool"),
         Some(_) => Some("its disks are being replaced"),
         None => points
             .sealing
@@ -270,11 +272,8 @@ impl<'a> VmDisks<'a> {
             );
             return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id));
         }
-        let is_mirrored = self
-            .vm
-            .disk_move()
-            .is_some_and(|it| disk_move::is_mirrored(self.view, it));
-        if is_mirrored || !matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export) {
+        let only_reads = matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export);
+        if !only_reads || disk_move::is_copying_content(self.view, self.vm) {
             check_not_moving_disks(self.vm)?;
         }
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);

@@ -40,7 +40,7 @@ impl DiskContext {
     }
 
     /// The same for a VM with these pools, of which that of its first disk comes first.
-    pub(super) fn ceph_firmware_in(&self, vm: VmId, pools: Vec<PoolName>) -> Option<CephFirmware<'_>> {
+    pub(crate) fn ceph_firmware_in(&self, vm: VmId, pools: Vec<PoolName>) -> Option<CephFirmware<'_>> {
         Some(CephFirmware {
             context: self,
             ceph: self.pools.ceph(pools.first()?)?,

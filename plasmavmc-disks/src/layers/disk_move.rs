@@ -6,6 +6,8 @@
 //! ```
 //! NEW on top of OLD has all writes, whether QEMU has switched or not. So it may die at any time, and is never paused.
 //!
+//! Into or out of Ceph, the content of a stopped VM is staged and put in place as in a restore.
+//!
 //! Must never: copy a file that QEMU writes; remove an old file before all copies are flushed.
 
 use std::collections::BTreeSet;
@@ -32,6 +34,7 @@ use rustix::fs::OFlags;
 
 use super::checksums::SealedLayers;
 use super::pacer::Pacer;
+use super::verify::{VerifiedReader, Verifier};
 use super::{DiskManager, DisksError, VmPaths, layered_disks, open_chains};
 use crate::context::StorageError;
 use crate::firmware::FirmwareFiles;
@@ -42,14 +45,16 @@ const HOLE_BYTES: usize = 64 << 10;
 
 /// The files of one move.
 pub struct DiskMover<'a> {
-    pub(super) disks: &'a DiskManager,
-    pub(super) vm: VmId,
-    pub(super) record: &'a DiskMove,
-    pub(super) tag: String,
+    disks: &'a DiskManager,
+    vm: VmId,
+    record: &'a DiskMove,
+    tag: String,
+    copies_content: bool,
     /// Of both the old and the new disks.
-    pub(super) paths: VmPaths,
-    pub(super) old_firmware: Option<FirmwareFiles>,
-    pub(super) on_progress: &'a (dyn Fn(usize) + Sync),
+    paths: VmPaths,
+    /// The pools that the firmware state leaves.
+    firmware_pools: BTreeSet<PoolName>,
+    on_progress: &'a (dyn Fn(usize) + Sync),
 }
 
 impl DiskManager {
@@ -60,12 +65,7 @@ impl DiskManager {
             return Ok(());
         };
         let completed = async {
-            let is_mirrored = self.with_view(|view| disk_move::is_mirrored(view, &record));
             let mover = DiskMover::new(self, (vm, &self.spec(vm)?), &record, &|_| ()).await?;
-            if is_mirrored {
-                mover.complete_mirrors().await?;
-                return self.finish_replacement(vm).await;
-            }
             self.finish_replacement(vm).await?;
             mover.complete().await
         }
@@ -105,19 +105,19 @@ impl<'a> DiskMover<'a> {
             .0
             .images
             .extend(disks.vm_paths(vm, &sources.map_err(io::Error::other)?).await?.0.images);
-        let old_firmware = FirmwareFiles::new(disks.context.pools(), vm, disk_move::firmware_pools(record, moved));
         Ok(Self {
             disks,
             vm,
             record,
             tag: snapshots::tag(record.job),
+            copies_content: disks.with_view(|view| disk_move::copies_content(view, record)),
             paths,
-            old_firmware,
+            firmware_pools: disk_move::firmware_pools(record, moved),
             on_progress,
         })
     }
 
-    pub(super) fn new_volume(&self, source: &Disk) -> Result<PathBuf, PreflightError> {
+    fn new_volume(&self, source: &Disk) -> Result<PathBuf, PreflightError> {
         self.paths.volume(&moved_disk(source, &self.record.pool))
     }
 
@@ -125,55 +125,43 @@ impl<'a> DiskMover<'a> {
         Ok(layers::sibling_path(&self.new_volume(source)?, kind, &self.tag))
     }
 
-    pub(super) async fn check_space(&self, bytes: u64) -> Result<(), DisksError> {
+    async fn check_space(&self, bytes: u64) -> Result<(), DisksError> {
         self.disks.check_space(&[self.record.pool.clone()].into(), bytes).await
     }
 
-    /// Checks what only this host can know, and returns how many bytes are left to copy.
+    fn old_firmware(&self) -> Option<FirmwareFiles> {
+        FirmwareFiles::new(self.disks.context.pools(), self.vm, self.firmware_pools.clone())
+    }
+
+    async fn exists(&self, disk: &Disk) -> Result<bool, DisksError> {
+        Ok(self.disks.driver(disk)?.exists(&self.paths.volume(disk)?).await?)
+    }
+
+    /// Checks what only this host can know, and returns how many bytes of layers are left to copy.
     pub async fn check(&self) -> Result<u64, DisksError> {
+        // Ends a merge that has begun before the move, and waits for a start that has begun.
+        let lock = self.disks.context.vm_locks.lock(self.vm).await;
         let mut bytes = 0;
         for source in &self.record.sources {
-            let volume = self.new_volume(source)?;
-            if tokio::fs::try_exists(&volume).await? {
-                return Err(DisksError::Unmovable(format!(
+            if self.exists(&moved_disk(source, &self.record.pool)).await? {
+                let why = format!(
                     "{} exists. Delete that volume first",
-                    volume.display()
-                )));
+                    self.new_volume(source)?.display()
+                );
+                return Err(DisksError::Unmovable(why));
             }
-            let chain = self.paths.layers(source).await?;
-            let lowest = chain
-                .last()
-                .filter(|_| chain.len() + 1 < MAX_LAYERS)
-                .ok_or_else(|| LayerError::TooManyLayers(source.name.clone()))?
-                .path
-                .clone();
-            let has_pool_image = source.backing.iter().any(|image| image.location.is_volume());
-            if blocking_io(move || backing_name(&lowest))
-                .await?
-                .is_some_and(|name| name.contains('/') == has_pool_image)
-            {
-                return Err(DisksError::Unmovable(format!(
-                    "the image of disk {} is in another pool. Clone the VM first",
-                    source.name
-                )));
+            if !self.copies_content {
+                bytes += self.check_layers(source).await?;
             }
-            self.checked_size(source).await?;
-            let staged = self.new_file(source, NEXT_INFIX)?;
-            bytes += self
-                .paths
-                .run_io(source, move |old| {
-                    Ok(layers::used_bytes(old)?.saturating_sub(layers::sibling_bytes(&staged)))
-                })
-                .await?;
         }
         if let Some(machine) = self.disks.adopted_machine(self.vm)? {
             self.check_machine(&machine).await?;
-            let _lock = self.disks.context.vm_locks.lock(self.vm).await;
             let (qmp, _devices) = machine.borrow_monitor().await?;
             for chain in open_chains(&machine, &qmp, &self.paths, &self.record.sources)? {
                 chain.recover().await?;
             }
         }
+        drop(lock);
         let pools = Arc::clone(&self.disks.context.pools);
         let pool = self.record.pool.clone();
         blocking_io(move || Ok(pools.ensure_id(&pool)))
@@ -182,13 +170,41 @@ impl<'a> DiskMover<'a> {
         self.check_space(bytes).await.map(|()| bytes)
     }
 
+    /// Returns how many bytes are left to copy.
+    async fn check_layers(&self, source: &Disk) -> Result<u64, DisksError> {
+        let chain = self.paths.layers(source).await?;
+        let lowest = chain
+            .last()
+            .filter(|_| chain.len() + 1 < MAX_LAYERS)
+            .ok_or_else(|| LayerError::TooManyLayers(source.name.clone()))?
+            .path
+            .clone();
+        let has_pool_image = source.backing.iter().any(|image| image.location.is_volume());
+        if blocking_io(move || backing_name(&lowest))
+            .await?
+            .is_some_and(|name| name.contains('/') == has_pool_image)
+        {
+            return Err(DisksError::Unmovable(format!(
+                "the image of disk {} is in another pool. Clone the VM first",
+                source.name
+            )));
+        }
+        self.checked_size(source).await?;
+        let staged = self.new_file(source, NEXT_INFIX)?;
+        let left = move |old: &Path| Ok(layers::used_bytes(old)?.saturating_sub(layers::sibling_bytes(&staged)));
+        self.paths.run_io(source, left).await
+    }
+
     async fn checked_size(&self, source: &Disk) -> Result<u64, DisksError> {
         check_size(source, self.paths.run_io(source, size_for_display).await?)
     }
 
     /// Checks that QEMU has the disks as they are stored, and no firmware state beside them.
-    pub(super) async fn check_machine(&self, machine: &Machine) -> Result<(), DisksError> {
-        if let Some(files) = &self.old_firmware
+    async fn check_machine(&self, machine: &Machine) -> Result<(), DisksError> {
+        if self.copies_content {
+            return Err(DisksError::VmInTransition);
+        }
+        if let Some(files) = self.old_firmware()
             && !files.run_io(FirmwareFiles::read).await?.is_empty()
         {
             return Err(DisksError::Unmovable(disk_move::FIRMWARE_IS_OPEN.to_owned()));
@@ -281,7 +297,7 @@ impl<'a> DiskMover<'a> {
         Ok(())
     }
 
-    /// QEMU copies the content, so the layers are verified before.
+    /// A read does not notice data that a damaged layer no longer maps, so the layers are verified before.
     pub async fn verify_sources(&self) -> Result<(), DisksError> {
         for source in self.record.sources.iter().filter(|disk| self.paths.has_layers(disk)) {
             let sealed = SealedLayers::new(self.disks, self.vm, &self.paths, source).await?;
@@ -293,10 +309,52 @@ impl<'a> DiskMover<'a> {
         Ok(())
     }
 
+    /// Stages the content and the firmware state of a VM that cannot start. `on_size` gets the bytes to copy.
+    pub async fn copy_content(&self, moved: &VmSpec, on_size: impl FnOnce(u64) + Send) -> Result<(), DisksError> {
+        let (disks, vm, spec) = (self.disks, self.vm, self.disks.spec(self.vm)?);
+        disks.context.fence_old_writers(vm, spec.own_pools()).await?;
+        // A resync may seal the disks, which renames their files.
+        let lock = disks.context.vm_locks.lock(vm).await;
+        let mut readers = Vec::new();
+        for source in &self.record.sources {
+            let chain = match self.paths.has_layers(source) {
+                true => self.paths.layers(source).await?,
+                false => Vec::new(),
+            };
+            let verifier = Verifier::new(disks, vm, &self.paths, source, &chain).await?;
+            let reader = disks.driver(source)?.open_reader(source, &self.paths.0).await?;
+            readers.push((source.name.clone(), VerifiedReader { reader, verifier }));
+        }
+        drop(lock);
+        let bytes: u64 = readers.iter().map(|(_, reader)| reader.remaining_bytes()).sum();
+        on_size(bytes);
+        let firmware = disks.firmware_state(vm, &spec).await?;
+        let is_moved = |disk: &Disk| self.record.sources.iter().any(|it| it.name == disk.name);
+        let mut staged = disks
+            .stage_empty_disks((vm, moved), self.record.job, is_moved, bytes, false)
+            .await?;
+        let mut pacer = Pacer::new(disks);
+        for (name, mut reader) in readers {
+            while let Some((start, block)) = reader.next_block().await? {
+                staged.write(name.as_str(), start, &block).await?;
+                (self.on_progress)(block.len());
+                pacer.pace().await;
+            }
+        }
+        staged.finish(firmware).await
+    }
+
     async fn complete(&self) -> Result<(), DisksError> {
         let machine = self.disks.adopted_machine(self.vm)?;
         let pool = &self.record.pool;
         for source in &self.record.sources {
+            if self.copies_content {
+                let has_copy = self.exists(&moved_disk(source, pool)).await?;
+                has_copy
+                    .then_some(())
+                    .ok_or_else(|| DisksError::NoDisk(source.name.to_string()))?;
+                continue;
+            }
             let last = self.new_file(source, LAYER_INFIX)?;
             if !tokio::fs::try_exists(&last).await? {
                 let old = self.paths.volume(source)?;
@@ -306,7 +364,7 @@ impl<'a> DiskMover<'a> {
                         .await
                         .map_err(|reason| PreflightError::new("disk", reason))?,
                 }
-                self.copy_firmware(pool).await?;
+                self.copy_firmware().await?;
                 self.copy_layers(
                     source,
                     self.paths.tree(source).await?.0.into_keys().collect(),
@@ -373,9 +431,7 @@ impl<'a> DiskMover<'a> {
 
     pub async fn has_old_files(&self) -> bool {
         for source in &self.record.sources {
-            let exists =
-                async { Ok::<_, DisksError>(self.disks.driver(source)?.exists(&self.paths.volume(source)?).await?) };
-            if exists.await.unwrap_or(true) {
+            if self.exists(source).await.unwrap_or(true) {
                 return true;
             }
         }
@@ -392,19 +448,21 @@ impl<'a> DiskMover<'a> {
         })
     }
 
-    pub(super) async fn copy_firmware(&self, to: &PoolName) -> io::Result<()> {
-        match self
-            .old_firmware
-            .as_ref()
-            .zip(FirmwareFiles::new(self.disks.context.pools(), self.vm, [to.clone()]))
-        {
+    async fn copy_firmware(&self) -> io::Result<()> {
+        let new = FirmwareFiles::new(self.disks.context.pools(), self.vm, [self.record.pool.clone()]);
+        match self.old_firmware().zip(new) {
             Some((old, new)) => old.run_io(move |old| old.copy_to(&new)).await,
             None => Ok(()),
         }
     }
 
-    pub(super) async fn remove_old_files(&self) -> Result<(), DisksError> {
-        if let Some(files) = &self.old_firmware {
+    async fn remove_old_files(&self) -> Result<(), DisksError> {
+        for pool in &self.firmware_pools {
+            if let Some(firmware) = self.disks.context.ceph_firmware_in(self.vm, vec![pool.clone()]) {
+                firmware.remove().await?;
+            }
+        }
+        if let Some(files) = self.old_firmware() {
             files.run_io(FirmwareFiles::remove).await?;
         }
         for source in &self.record.sources {

@@ -8,7 +8,7 @@
 //!   checkpoint    measures what decides about checkpoints and pins
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
 //!   checksums     of sealed layers;  verify: checks bulk reads against them;  pacer: slows reads down for guests
-//!   disk_move     copies disks to another pool;  mirror: the same into or out of Ceph
+//!   disk_move     copies disks to another pool
 //!   live_restore  runs a VM from its backup
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
@@ -18,7 +18,6 @@ pub(crate) mod checksums;
 pub mod disk_move;
 mod firmware;
 mod live_restore;
-pub(crate) mod mirror;
 mod owner;
 pub mod pacer;
 pub(crate) mod peer;

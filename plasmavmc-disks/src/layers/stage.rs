@@ -227,17 +227,13 @@ impl DiskManager {
     }
 
     /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
+    /// It leaves a pool that has a caretaker to that host.
     pub async fn remove_stale_files(&self) {
-        self.sweep_pools(false).await;
-    }
-
-    /// Without `includes_all`, it leaves a pool that has a caretaker to that host.
-    pub(super) async fn sweep_pools(&self, includes_all: bool) {
         for (pool, place) in self.context.pools().locations() {
             let is_left_to_another = |view: &ClusterView| {
                 view.pool_capabilities(&pool).has_caretaker && !is_caretaker(view, &pool, self.host)
             };
-            if !includes_all && self.with_view(is_left_to_another) {
+            if self.with_view(is_left_to_another) {
                 continue;
             }
             let swept = async {
@@ -272,9 +268,7 @@ pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
         jobs.extend(points.value.replacing);
         jobs.extend(points.value.replaced.as_ref().map(|replaced| replaced.job));
     }
-    jobs.into_iter()
-        .flat_map(|job| [snapshots::tag(job), super::mirror::partial_tag(job)])
-        .collect()
+    jobs.into_iter().map(snapshots::tag).collect()
 }
 
 impl StagedDisks {

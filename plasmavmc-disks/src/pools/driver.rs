@@ -21,7 +21,7 @@ use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_kvm::storage_daemon::ReplicaError;
 use plasmavmc_types::{Disk, DiskLocation, OperationId, PoolName, VmId, Volume};
 
-pub(crate) use super::ceph::driver::{firmware_object, image_name};
+pub(crate) use super::ceph::driver::firmware_object;
 pub(crate) use super::directory::{check_seal_files, flush_layers, remove_unused_layers};
 use super::{ceph, directory};
 

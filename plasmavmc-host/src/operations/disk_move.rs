@@ -62,9 +62,12 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, OperationError> {
     }
     let on_progress = |bytes| job.add_progress(bytes);
     let mover = DiskMover::new(disks, (vm, &moved), &record, &on_progress).await?;
-    let is_mirrored = job.with_view(|view| disk_move::is_mirrored(view, &record));
-    if is_mirrored {
-        start_mirrors(job, (vm, &moved), &mover).await?;
+    let copies_content = job.with_view(|view| disk_move::copies_content(view, &record));
+    if copies_content {
+        mover.check().await?;
+        mover.verify_sources().await?;
+        let on_size = |bytes| job.report_step("copying disks", bytes);
+        mover.copy_content(&moved, on_size).await?;
     } else {
         copy_layers(job, (vm, &moved), &mover).await?;
     }
@@ -84,9 +87,7 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, OperationError> {
         // It may have been started during the copy.
         check_replication_support(job, vm)?;
     }
-    if is_mirrored {
-        mover.copy_content().await?;
-    } else {
+    if !copies_content {
         mover.check().await?;
         mover.stage_overlays().await?;
     }
@@ -137,19 +138,6 @@ async fn await_release(job: &DiskJob, vm: VmId) -> Result<(), DisksError> {
     Ok(())
 }
 
-/// The disks of a stopped VM are copied later, when it can no longer start.
-async fn start_mirrors(job: &DiskJob, (vm, moved): (VmId, &VmSpec), mover: &DiskMover<'_>) -> Result<(), DisksError> {
-    // Ends a merge that has begun before this operation.
-    drop(job.disks.context.vm_locks.lock(vm).await);
-    job.disks.context.fetch_images(moved).await?;
-    settle(job, |view| is_vm_steady(view, vm)).await;
-    job.report_step("copying disks", mover.check_mirrors().await?);
-    if job.disks.adopted_machine(vm)?.is_some() {
-        mover.copy_content().await?;
-    }
-    Ok(())
-}
-
 async fn copy_layers(job: &DiskJob, (vm, moved): (VmId, &VmSpec), mover: &DiskMover<'_>) -> Result<(), DisksError> {
     copy_sealed_data(job, vm, mover).await?;
     job.disks.context.fetch_images(moved).await?;
@@ -169,8 +157,6 @@ fn protection_note(was_replicated: bool, is_replicated: bool) -> Option<&'static
 }
 
 async fn copy_sealed_data(job: &DiskJob, vm: VmId, mover: &DiskMover<'_>) -> Result<(), DisksError> {
-    // Ends a merge that has begun before this operation.
-    drop(job.disks.context.vm_locks.lock(vm).await);
     for _ in 0..COPY_ROUNDS {
         settle(job, |view| is_vm_steady(view, vm)).await;
         job.report_step("copying disks", mover.check().await?);

@@ -155,12 +155,6 @@ pub(crate) fn top_node_options(disk: &Disk, below: &str) -> Value {
     top_node_object(disk, below).into_value()
 }
 
-/// The options of a node that passes all requests of a disk on, as [`disk_node`] does to its layers.
-pub(crate) fn pass_through_options(disk: &Disk, name: &str, below: &str) -> Value {
-    let node = ImageOpenOptions::for_disk(disk).format_node(name, DiskFormat::Raw, below, None);
-    node.into_value()
-}
-
 /// The block nodes of a disk, each after its backing nodes.
 pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> Result<Vec<QemuObject>, PreflightError> {
     if let Some(ceph) = resources.ceph(&disk.location) {

@@ -92,8 +92,3 @@ pub fn tap_count(nic: &Nic) -> u16 {
         NicNetwork::Named(_) | NicNetwork::Bridge(_) => nic.queues,
     }
 }
-
-/// The options of [`super::disk_node`]. `file` names the node that has the data.
-pub fn disk_node_options(disk: &Disk, resources: &VmResources) -> Result<Value, PreflightError> {
-    Ok(image_nodes(disk, resources)?.pop().unwrap_or_default())
-}

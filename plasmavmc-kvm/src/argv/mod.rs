@@ -39,13 +39,11 @@ pub use crate::accel::Accelerator;
 pub use board::{cpu_model, parse_vm_id};
 pub(crate) use devices::USB_BUS;
 pub use disk::{drive_node, is_replicable};
-pub(crate) use disk::{
-    layer_nodes, merge_target_options, pass_through_options, rbd_options, sealed_layer_nodes, top_node_options,
-};
+pub(crate) use disk::{layer_nodes, merge_target_options, rbd_options, sealed_layer_nodes, top_node_options};
 pub(crate) use hotplug::image_nodes;
-pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, disk_node_options, plug_disk, plug_nic, tap_count};
+pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, plug_disk, plug_nic, tap_count};
 pub use names::{disk_device_id, disk_node, disk_node_names, file_node, netdev_id, nic_device_id, top_node};
-pub(crate) use names::{fnv1a_hash, image_node_names, layer_node, layer_prefix, node_key};
+pub(crate) use names::{fnv1a_hash, layer_node, layer_prefix, node_key};
 pub use slots::{HotplugKind, PciSlots};
 
 /// The properties of a host that apply to every VM.

@@ -50,11 +50,6 @@ pub(super) fn backing_nodes(disk: &ShortName, layer: usize) -> (String, String) 
     )
 }
 
-/// The nodes of the image that a disk is a clone of, each before those below it.
-pub(crate) fn image_node_names(disk: &ShortName) -> [String; 2] {
-    backing_nodes(disk, 1).into()
-}
-
 /// The common prefix of the node names of a disk's layers.
 pub(crate) fn layer_prefix(disk: &ShortName) -> String {
     format!("l{:08x}", fnv1a_hash(disk.as_str()) >> 32)

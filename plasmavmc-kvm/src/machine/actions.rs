@@ -43,17 +43,13 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
     Ok(())
 }
 
-/// Sends a command that lets the guest execute, once no disk is being switched to another volume.
+/// Sends a command that lets the guest execute. In the middle of a change of replicas, the guest's reads would fail.
 async fn resume_guest(context: &MachineContext, action: MachineAction, command: &str) -> Result<(), MachineError> {
-    let deadline = Instant::now() + timeouts::DISK_COMMAND;
-    while Instant::now() < deadline {
-        if let Ok((false, _pausing)) = timeout_at(deadline, context.channels.is_switching()).await {
-            return context.run_qmp_command(action, command, json!({})).await;
-        }
-        sleep(PAUSE_RETRY_INTERVAL).await;
-    }
-    let reason = PhaseError::WaitingForDisk;
-    Err(MachineError::InvalidState { action, reason })
+    let Ok(_pausing) = tokio::time::timeout(timeouts::DISK_COMMAND, context.channels.pause_lock.lock()).await else {
+        let reason = PhaseError::WaitingForDisk;
+        return Err(MachineError::InvalidState { action, reason });
+    };
+    context.run_qmp_command(action, command, json!({})).await
 }
 
 /// Makes QEMU send frames from the guest's addresses, so that switches and other hosts learn where it runs now. What a

@@ -22,7 +22,6 @@ use super::dispatch::{OptionalFuture, ReplySender, send_reply};
 use super::handle::ActionOutput;
 use super::task::{MachineTask, MonitorState};
 use super::{QemuPhase, timeouts};
-use crate::file;
 use crate::qmp::{Qmp, QmpError};
 
 /// For the guest agent to set the clock. This is best effort.
@@ -127,12 +126,9 @@ fn pause_guest(qmp: Qmp) {
 }
 
 async fn resume_guest(qmp: &Qmp, channels: &GuestChannels, should_resume: bool) -> Result<QemuRunState, QmpError> {
-    let (is_switching, _pausing) = channels.is_switching().await;
-    if should_resume && is_switching {
-        // The end of the switch resumes the guest instead.
-        let marked = file::replace_file(&channels.directory.join(file::HALTED_MARKER));
-        marked.map_err(|error| QmpError::File(error.to_string()))?;
-    } else if should_resume {
+    // In the middle of a change of replicas, the guest's reads would fail.
+    let _pausing = channels.pause_lock.lock().await;
+    if should_resume {
         match qmp.execute_raw("cont", json!({}), timeouts::COMMAND).await {
             // The guest has powered off or panicked meanwhile; the status query below shows which.
             Ok(_) | Err(QmpError::Refused { .. }) => {}

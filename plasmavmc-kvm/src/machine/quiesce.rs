@@ -81,7 +81,7 @@ impl Machine {
         }))
     }
 
-    pub(super) fn has_marker(&self, name: &str) -> bool {
+    fn has_marker(&self, name: &str) -> bool {
         file::is_marker(&self.channels.directory.join(name))
     }
 

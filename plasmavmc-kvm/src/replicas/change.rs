@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::graph::BlockGraph;
 use super::replica::{
-    ReplicaName, is_replica, placeholder_node, quorum_node, quorum_options, stand_in_options, temporary_child_node,
+    ReplicaName, failing_node, is_replica, placeholder_node, quorum_node, quorum_options, temporary_child_node,
 };
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::{disk_node, top_node_options};
@@ -219,7 +219,7 @@ fn plan_disk_quorum(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: 
     let mut commands = QmpBatch::new();
     let add_failing = |commands: &mut QmpBatch, node: &str| {
         if !graph.has_node(node) {
-            commands.push(("blockdev-add", stand_in_options(node, size_bytes)));
+            commands.push(("blockdev-add", failing_node(node, size_bytes)));
         }
     };
     let mut placeholders = BTreeSet::new();
@@ -264,4 +264,4 @@ fn blockdev_del_command(node: &str) -> (&'static str, Value) {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

@@ -49,11 +49,10 @@ impl BlockGraph {
         found.map(|(_, child)| child.as_str())
     }
 
-    /// The node that another one uses as its file, and then the backing nodes. It skips what a mirror job has put in
-    /// between. It ends also if QEMU reports a cycle, after more layers than a disk can have.
+    /// The node that another one uses as its file, and then the backing nodes. It ends also if QEMU reports a cycle,
+    /// after more layers than a disk can have.
     pub fn backing_chain(&self, node: &str) -> Vec<&str> {
-        let holder = self.child(node, "file").and_then(|it| self.child(it, "children.0"));
-        let newest = self.child(holder.unwrap_or(node), "file");
+        let newest = self.child(node, "file");
         let chain = std::iter::successors(newest, |node| self.child(node, "backing"));
         chain.take(2 * MAX_LAYERS).collect()
     }

@@ -24,9 +24,6 @@ mod replica;
 mod sync;
 mod watch;
 
-#[cfg(test)]
-pub(crate) use change::tests::start_qemu_without_disks;
-
 use crate::qmp::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -42,8 +39,9 @@ use crate::qmp::{ConnectError, Qmp, QmpError, connect_oob};
 use graph::BlockGraph;
 
 pub use key::ReplicaKey;
+pub(crate) use replica::failing_node;
 pub(crate) use replica::replication_nodes;
-pub use replica::{ReplicaEndpoint, ReplicaName, failing_node};
+pub use replica::{ReplicaEndpoint, ReplicaName};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {

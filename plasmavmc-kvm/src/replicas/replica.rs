@@ -101,19 +101,8 @@ pub(super) fn quorum_options(disk: &Disk, replicas: &[String]) -> Value {
 
 /// A node that fails every read and write, so that the guest pauses again if it resumes too early.
 pub fn failing_node(name: &str, size_bytes: u64) -> Value {
-    node_that_fails(name, size_bytes, &["read", "write", "write-zeroes", "discard"])
-}
-
-/// Stands in for a disk or a replica during a change. It also fails when asked where it has data: a mirror job runs on
-/// while the guest is paused, and would skip what this node calls unallocated.
-pub(super) fn stand_in_options(name: &str, size_bytes: u64) -> Value {
-    let requests = ["read", "write", "write-zeroes", "discard", "block-status"];
-    node_that_fails(name, size_bytes, &requests)
-}
-
-fn node_that_fails(name: &str, size_bytes: u64, requests: &[&str]) -> Value {
-    let rule = |kind: &&str| json!({ "event": "none", "iotype": kind, "errno": 5 });
-    let errors: Vec<Value> = requests.iter().map(rule).collect();
+    let rule = |kind: &str| json!({ "event": "none", "iotype": kind, "errno": 5 });
+    let errors = ["read", "write", "write-zeroes", "discard"].map(rule);
     json!({
         "driver": "blkdebug",
         "node-name": name,

@@ -118,6 +118,8 @@ impl Action {
                 when(vm.power_on, 0.7, 0.1)
             }
             Self::Migrate => when(vm.power_on, 2.0, 0.1),
+            // Only a stopped VM moves into or out of Ceph.
+            Self::MoveDisk => when(vm.power_on, 1.0, 5.0),
             // Rules matter only if they are there when a fault strikes, so they come early in the life of a VM.
             Self::BindToHosts => when(affinity(vm).hosts.is_empty(), 3.0, 0.7),
             Self::RelateToVm => when(affinity(vm).apart_from.is_empty(), 2.0, 0.7),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use plasmavmc_core::disks::{self, Completion, Owner, OwnerInput, QemuMarks, RETRY_PAUSE_MS, Role};
+use plasmavmc_core::disks::{self, Completion, Owner, OwnerInput, RETRY_PAUSE_MS, Role};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::scrub;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
@@ -166,11 +166,8 @@ impl DiskManager {
     }
 
     fn completions(&self, vm: VmId) -> Vec<Completion> {
-        let marks = self.machine(vm).map(|machine| QemuMarks {
-            is_quiesced: machine.is_quiesced(),
-            is_mirroring: machine.is_mirroring(),
-        });
-        self.with_view(|view| disks::completions(view, vm, self.host, marks.unwrap_or_default()))
+        let is_quiesced = self.machine(vm).is_some_and(|machine| machine.is_quiesced());
+        self.with_view(|view| disks::completions(view, vm, self.host, is_quiesced))
     }
 
     /// The task of one owner. It ends when its inbox has been removed.
@@ -228,7 +225,6 @@ impl DiskManager {
             }
             Completion::Move => self.finish_disk_move(vm).await,
             Completion::Replacement => self.finish_replacement(vm).await,
-            Completion::CloseMirror => self.close_abandoned_mirror(vm).await,
         }
     }
 

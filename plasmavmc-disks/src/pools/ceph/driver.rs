@@ -39,7 +39,7 @@ pub struct CephDriver {
 }
 
 /// `IMAGE` or `IMAGE@SNAPSHOT`.
-pub fn image_name(path: &Path) -> &str {
+fn image_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 

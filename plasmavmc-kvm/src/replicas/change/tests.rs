@@ -13,7 +13,7 @@ use super::*;
 
 const SIZE_BYTES: u64 = 1 << 20;
 
-pub(crate) struct ReplicationTestQemu {
+struct ReplicationTestQemu {
     child: Child,
     directory: TempDir,
 }
@@ -56,12 +56,6 @@ async fn start(disk: &Disk) -> (ReplicationTestQemu, Replication) {
     }
 }
 
-pub(crate) async fn start_qemu_without_disks() -> (ReplicationTestQemu, Qmp) {
-    let location = DiskLocation::File { path: "/disk".into() };
-    let (qemu, copies) = start(&Disk::new(ShortName::new("unused").unwrap(), location, 1)).await;
-    (qemu, copies.qmp.clone())
-}
-
 #[tokio::test]
 async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
     let location = DiskLocation::File { path: "/disk".into() };
@@ -91,31 +85,6 @@ async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
             begun.truncate(step);
             copies.qmp.execute_all(begun, COMMAND_TIMEOUT).await.unwrap();
             change(if step % 2 == 0 { before } else { after }).await;
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_mirror_job_does_not_take_a_disk_for_empty_in_the_middle_of_a_change() {
-    let location = DiskLocation::File { path: "/disk".into() };
-    let disk = Disk::new(ShortName::new("root").unwrap(), location, 1);
-    let (_qemu, copies) = start(&disk).await;
-    let joining = [ReplicaName::new("b", 1, 1)];
-    let mut begun = copies.plan_quorum_change(&joining).await.unwrap().remove(0);
-    begun.truncate(2);
-    let top = crate::argv::top_node(&disk.name);
-    let job = json!({ "job-id": "move", "device": top, "target": "copy", "sync": "full", "auto-dismiss": false });
-    begun.extend([("blockdev-add", memory("copy")), ("blockdev-mirror", job)]);
-    copies.qmp.execute_all(begun, COMMAND_TIMEOUT).await.unwrap();
-    let started = Instant::now();
-    loop {
-        let jobs = copies.execute_qmp("query-jobs", json!({})).await.unwrap();
-        assert!(
-            jobs[0]["status"] != "ready" && started.elapsed() < DISK_COMMAND_TIMEOUT,
-            "{jobs}"
-        );
-        if jobs[0]["error"].is_string() {
-            break;
         }
     }
 }

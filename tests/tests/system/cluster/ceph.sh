@@ -131,26 +131,21 @@ snapshots_and_backups() {
 
 moves() {
     add_ceph_pool fast; import_image
-    # Without a replica, only the move itself can make QEMU copy more than the newest layer.
-    create alone --image base --size 64M --replicas 1; plasmavmc vm move-disk alone fast; VM=alone has base 9
-    plasmavmc vm delete alone --force --yes
     create db --image base --size 64M
     soon says '^replicas +protected' plasmavmc vm get db
-    local boot=$(guest db 'micro boot-id') pool
+    refuses 'only while the VM is stopped' plasmavmc vm move-disk db fast
     guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=32 count=32 conv=fsync'
-    local sum=$(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum')
-    guest db 'n=0; while dd if=/dev/urandom of=/dev/vda bs=4k seek=$((512 + n % 512)) count=1 oflag=direct; do n=$((n + 1)); done >/dev/null 2>&1 &'
+    # The move has to read a sealed layer, too.
+    plasmavmc vm scrub db
+    local sum=$(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum') pool
     for pool in fast default fast; do
-        put $pool; plasmavmc vm move-disk db $pool; has $pool
-        [[ $(guest db 'micro boot-id') == $boot && $(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum') == $sum ]]
+        put $pool; plasmavmc vm stop db --force; plasmavmc vm move-disk db $pool; plasmavmc vm start db
+        has $pool; has base 9
+        [[ $(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum') == $sum ]]
     done
     plasmavmc vm snapshot create db moved; plasmavmc vm snapshot delete db moved
     plasmavmc vm update db --size 80M; soon put grown 70
     plasmavmc vm migrate db; has grown 70
-    for pool in default fast; do
-        plasmavmc vm stop db --force; plasmavmc vm move-disk db $pool; plasmavmc vm start db
-        has grown 70; has base 9
-    done
     refuses '' sh -c 'plasmavmc volume list | grep ^default'
 }
 

@@ -7,39 +7,9 @@ use plasmavmc_kvm::qga::ExecExit;
 use plasmavmc_tests::lab::machine::{boot_id, micro_spec, wait_for_boot};
 use plasmavmc_types::{AgentPolicy, PauseCause, QemuExit};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
 use tokio::time::timeout;
 
 use super::{SOON, STOP, at_a_place, cause, exec, until, words};
-
-#[test]
-fn neither_a_resume_nor_a_thaw_lets_a_guest_execute_while_its_disk_is_switched() {
-    at_a_place(async |place| {
-        let machine = place.launch(micro_spec("switch", "", |_| {})?).await?;
-        machine.cont().await?;
-        machine.set_mirroring(true)?;
-        let (qmp, _) = machine.borrow_monitor().await?;
-        let status = async || anyhow::Ok(qmp.execute_raw("query-status", json!({}), SOON).await?["status"].take());
-
-        machine.pause_for_switch(&qmp).await?;
-        machine.freeze().await?;
-        machine.thaw().await?;
-        assert_eq!(status().await?, "paused");
-        machine.resume_after_switch(&qmp).await?;
-        assert_eq!(status().await?, "running");
-
-        until(&machine, "running", SOON, |state| state.phase == QemuPhase::Running).await;
-        machine.pause().await?;
-        machine.pause_for_switch(&qmp).await?;
-        let mut resumed = std::pin::pin!(machine.resume());
-        assert!(timeout(Duration::from_millis(500), &mut resumed).await.is_err());
-        assert_eq!(status().await?, "paused");
-        machine.resume_after_switch(&qmp).await?;
-        resumed.await?;
-        assert_eq!(status().await?, "running");
-        Ok(machine.kill().await?)
-    });
-}
 
 #[test]
 fn a_thaw_waits_for_a_change_of_replicas() {

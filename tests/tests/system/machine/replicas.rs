@@ -9,9 +9,8 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources, top_node};
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, launch};
-use plasmavmc_kvm::mirror::{DiskMirror, MirrorState};
 use plasmavmc_kvm::qmp::{Qmp, QmpError};
-use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication, failing_node};
+use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, list_exports};
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
@@ -321,40 +320,5 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         }
         ensure!(scene.daemons()?.is_empty());
         scene.check_records(acked, place.directory())
-    });
-}
-
-#[test]
-fn the_mirror_of_a_disk_move_does_not_end_by_itself_when_its_target_fails() {
-    at_a_place(async |place| {
-        let disk = disk("data", &place.directory().join("data"), DiskFormat::Qcow2, SIZE_MB)?;
-        storage_daemon::create(&QemuImg::find(None).await?, &disk, &VmResources::default()).await?;
-        let spec = micro_spec("mirror", "", |fields| fields.disks = vec![disk.clone()])?;
-        let plan = place.start_plan(VmId::from_uuid(Uuid::new_v4()), spec);
-        let machine = launch(place.hypervisor(), plan).await?;
-        let (qmp, _) = machine.borrow_monitor().await?;
-        qmp.execute_raw("blockdev-add", failing_node("target", SIZE_MB << 20), SOON)
-            .await?;
-        let mirror = DiskMirror { qmp: qmp.clone(), disk };
-        // The second round shows that the first has left nothing behind.
-        for _ in 0..2 {
-            mirror.start("target").await?;
-            plasmavmc_tests::lab::cluster::until("the job to wait", SOON, async || {
-                let jobs = qmp.execute_raw("query-jobs", json!({}), SOON).await?;
-                ensure!(jobs[0]["status"] == "paused", "{jobs}");
-                Ok(())
-            })
-            .await?;
-            let failed = mirror.state().await;
-            ensure!(
-                failed
-                    .as_ref()
-                    .is_err_and(|it| it.to_string().contains("a write failed")),
-                "{failed:?}"
-            );
-            mirror.close().await?;
-            ensure!(mirror.state().await? == MirrorState::Absent);
-        }
-        Ok(machine.kill().await?)
     });
 }

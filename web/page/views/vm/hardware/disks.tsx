@@ -201,7 +201,10 @@ function MoveDisk({ vm, disk }: { vm: Vm; disk: Disk }) {
       action="Move"
       send={({ pool }) => api.volumes.moveVmDisks({ id: vm.id, pool, disks: [disk.name] })}
     >
-      <p>The VM keeps running. A replicated VM is not protected until its new replica is in sync.</p>
+      <p>
+        The VM keeps running, but has to be stopped for a move into or out of Ceph. A replicated VM is not protected
+        until its new replica is in sync.
+      </p>
       <Field label="Destination pool" options={asOptions(others)} {...form.field('pool')} />
     </FormDialog>
   );
