@@ -93,7 +93,7 @@ impl LayerChain {
     }
 
     fn node_name(&self, layer: &VolumeLayer) -> String {
-        layer_node(&self.disk.name, layer.inode)
+        layer_node(&self.disk, layer.inode)
     }
 
     /// Makes the files and QEMU agree after an interrupted change, and returns the layers.

@@ -21,8 +21,9 @@ use crate::content::{BLOCK_BYTES, is_zero};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::disk_move::{self, moved_disk};
+use plasmavmc_core::snapshots::tree::{ACTIVE, LayerTree};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, OVERLAY_INFIX, PART_INFIX};
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, PART_INFIX};
 use plasmavmc_kvm::images::{backing_name, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine};
@@ -230,12 +231,8 @@ impl<'a> DiskMover<'a> {
     pub async fn stage_layers(&self) -> Result<(), DisksError> {
         for source in &self.record.sources {
             let tree = self.disks.settled_tree(self.vm, &self.paths, source).await?;
-            self.copy_layers(
-                source,
-                tree.0.into_keys().collect(),
-                &self.new_file(source, NEXT_INFIX)?,
-            )
-            .await?;
+            self.copy_layers(source, tree, &self.new_file(source, NEXT_INFIX)?)
+                .await?;
         }
         Ok(())
     }
@@ -244,15 +241,14 @@ impl<'a> DiskMover<'a> {
     pub async fn stage_overlays(&self) -> Result<(), DisksError> {
         for source in &self.record.sources {
             let staged = self.new_file(source, NEXT_INFIX)?;
-            let template = layers::sibling_path(&staged, OVERLAY_INFIX, &self.tag);
+            // A start may have grown the disk since the last call.
+            pool_fs::run(staged.clone(), |staged| layers::remove_if_exists(&staged)).await?;
             let size_bytes = self.checked_size(source).await?;
             self.disks
                 .context
                 .qemu_img
-                .create_overlay(&template, &self.new_file(source, LAYER_INFIX)?, size_bytes)
+                .create_overlay(&staged, &self.new_file(source, LAYER_INFIX)?, size_bytes)
                 .await?;
-            self.copy_file(source, &template, staged.clone()).await?;
-            pool_fs::run(template, pool_fs::remove_file).await?;
             if source.cache.is_direct() {
                 let flags = OFlags::RDONLY | OFlags::DIRECT;
                 let opened = pool_fs::run(staged, move |staged| pool_fs::open_with(staged, flags, 0)).await;
@@ -365,13 +361,10 @@ impl<'a> DiskMover<'a> {
                         .map_err(|reason| PreflightError::new("disk", reason))?,
                 }
                 self.copy_firmware().await?;
-                self.copy_layers(
-                    source,
-                    self.paths.tree(source).await?.0.into_keys().collect(),
-                    &self.new_volume(source)?,
-                )
-                .await?;
-                self.copy_file(source, &old, last.clone()).await?;
+                let volume = self.new_volume(source)?;
+                self.copy_layers(source, self.paths.tree(source).await?, &volume)
+                    .await?;
+                self.copy_layer(old, &volume, &self.tag).await?;
             }
             blocking_io(move || layers::sync_parent(&last)).await?;
             let disk = moved_disk(source, pool);
@@ -443,7 +436,7 @@ impl<'a> DiskMover<'a> {
         let (qmp, _) = machine.borrow_monitor().await?;
         Ok(LayerChain {
             qmp,
-            disk: source.clone().with_default_aio(machine.state().borrow().default_aio),
+            disk: moved_disk(source, &self.record.pool).with_default_aio(machine.state().borrow().default_aio),
             volume: self.new_volume(source)?,
         })
     }
@@ -484,48 +477,37 @@ impl<'a> DiskMover<'a> {
         Ok(())
     }
 
-    async fn copy_layers(&self, source: &Disk, tags: Vec<String>, volume: &Path) -> Result<(), DisksError> {
+    /// Gives a volume the sealed layers of a disk. Whole files are copied, so that those with damaged metadata move, too.
+    async fn copy_layers(&self, source: &Disk, tree: LayerTree, volume: &Path) -> Result<(), DisksError> {
         let old = self.paths.volume(source)?;
-        for tag in tags {
-            if tag != snapshots::tree::ACTIVE {
-                self.copy_file(
-                    source,
-                    &layers::sibling_path(&old, LAYER_INFIX, &tag),
-                    layers::sibling_path(volume, LAYER_INFIX, &tag),
-                )
-                .await?;
+        for tag in tree.0.keys() {
+            if tag != ACTIVE {
+                self.copy_layer(layers::sibling_path(&old, LAYER_INFIX, tag), volume, tag)
+                    .await?;
             }
         }
         Ok(())
     }
 
-    /// Does nothing if the copy exists. QEMU has both chains open for a moment, and its nodes are named by inode. So the
-    /// copy must not have the inode number of an old layer.
-    async fn copy_file(&self, source: &Disk, from: &Path, to: PathBuf) -> Result<(), DisksError> {
-        let taken: BTreeSet<u64> = self
-            .paths
-            .layers(source)
-            .await?
-            .iter()
-            .map(|layer| layer.inode)
-            .collect();
-        if tokio::fs::metadata(&to)
-            .await
-            .is_ok_and(|copy| !taken.contains(&copy.ino()))
-        {
+    /// Makes a file the layer of a volume, unless that exists. It gets its name only after it is flushed.
+    async fn copy_layer(&self, from: PathBuf, volume: &Path, tag: &str) -> Result<(), DisksError> {
+        let (to, part) = (
+            layers::sibling_path(volume, LAYER_INFIX, tag),
+            layers::sibling_path(volume, PART_INFIX, tag),
+        );
+        if tokio::fs::try_exists(&to).await? {
             return Ok(());
         }
-        let from = tokio::fs::File::from_std(pool_fs::run(from, pool_fs::open).await?);
-        let length = from.metadata().await?.len();
-        let is_staged = self.record.phase != DiskMovePhase::Committed;
-        let volume = if is_staged {
-            self.new_file(source, NEXT_INFIX)?
-        } else {
-            self.new_volume(source)?
-        };
-        let (part, copy) = blocking_io(move || create_part(&volume, &taken)).await?;
-        self.check_space(from.metadata().await?.blocks() * 512).await?;
-        let files = Arc::new([from.into_std().await, copy]);
+        let path = part.clone();
+        let (found, files) = blocking_io(move || {
+            let from = pool_fs::open(from)?;
+            // After a failed flush, nothing of an earlier attempt can be trusted.
+            layers::remove_if_exists(&path)?;
+            Ok((from.metadata()?, Arc::new([from, pool_fs::create_new(path, 0o600)?])))
+        })
+        .await?;
+        self.check_space(found.blocks() * 512).await?;
+        let length = found.len();
         let mut pacer = Pacer::new(self.disks);
         for start in (0..length).step_by(BLOCK_BYTES as usize) {
             if start % FLUSH_BYTES == 0 {
@@ -533,7 +515,7 @@ impl<'a> DiskMover<'a> {
             }
             let files = Arc::clone(&files);
             (self.on_progress)(blocking_io(move || copy_block(&files, start, length)).await?);
-            if is_staged {
+            if self.record.phase != DiskMovePhase::Committed {
                 pacer.pace().await;
             }
         }
@@ -552,22 +534,6 @@ fn check_size(disk: &Disk, found_bytes: u64) -> Result<u64, DisksError> {
          the file",
         disk.name, disk.size_mb
     )))
-}
-
-/// Creates a file whose inode number is not close to one of these: later seals get the next numbers.
-fn create_part(volume: &Path, taken: &BTreeSet<u64>) -> io::Result<(PathBuf, File)> {
-    const DISTANCE: u64 = 8;
-    layers::remove_siblings(volume, &[PART_INFIX])?;
-    let path = |number| layers::part_path(volume, &"0".repeat(16), number);
-    for number in 0..=2 * DISTANCE * taken.len() as u64 {
-        let file = pool_fs::create_new(path(number), 0o600)?;
-        let inode = file.metadata()?.ino();
-        if taken.iter().all(|other| other.abs_diff(inode) >= DISTANCE) {
-            (0..number).map(path).try_for_each(pool_fs::remove_file)?;
-            return Ok((path(number), file));
-        }
-    }
-    Err(io::Error::other("the pool has no unique inode numbers"))
 }
 
 /// Leaves holes for zeros, and returns how many bytes it has written.

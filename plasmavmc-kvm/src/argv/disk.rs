@@ -9,9 +9,7 @@ use std::path::Path;
 use plasmavmc_types::{Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskSerial, ShortName};
 use serde_json::{Value, json};
 
-use super::names::{
-    backing_nodes, backup_node, disk_device_id, disk_node, file_node, fnv1a_hash, layer_node, top_node,
-};
+use super::names::{backing_nodes, backup_node, disk_device_id, disk_node, file_node, layer_node, top_node};
 use super::option::{QemuObject, path_text};
 use super::slots::PciAddress;
 use super::{CephAccess, ImageMedium, VmResources, VolumeLayer};
@@ -116,7 +114,7 @@ pub(crate) fn rbd_options(ceph: &CephAccess, image: &Path) -> Value {
 fn rbd_disk_nodes(disk: &Disk, ceph: &CephAccess, image: &Path) -> Vec<QemuObject> {
     let access = ImageOpenOptions::for_disk(disk);
     // Named like a layer, because it is replaced and closed like one.
-    let name = layer_node(&disk.name, fnv1a_hash(&disk.location.to_string()));
+    let name = layer_node(disk, 0);
     vec![
         access.rbd_node(&name, ceph, image),
         access.format_node(&disk_node(&disk.name), DiskFormat::Raw, &name, None),
@@ -185,7 +183,7 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> R
     let layers = resources.layers(&disk.location);
     for (index, layer) in layers.iter().enumerate().rev() {
         nodes.extend(layer_objects(disk, layer, index > 0, below.as_deref())?);
-        below = Some(layer_node(&disk.name, layer.inode));
+        below = Some(layer_node(disk, layer.inode));
     }
     match below.as_deref().filter(|_| !layers.is_empty()) {
         // A pass-through node, so that the nodes above keep the same child while layers are added and removed below it.
@@ -219,7 +217,7 @@ pub(crate) fn sealed_layer_nodes(
     let mut nodes = Vec::new();
     for layer in sealed.iter().rev() {
         nodes.extend(layer_objects(disk, layer, true, below.as_deref())?.map(QemuObject::into_value));
-        below = Some(layer_node(&disk.name, layer.inode));
+        below = Some(layer_node(disk, layer.inode));
     }
     let [_, active] = layer_objects(disk, active, false, below.as_deref())?;
     Ok((nodes, active.into_value()))
@@ -233,7 +231,7 @@ fn layer_objects(
     is_sealed: bool,
     below: Option<&str>,
 ) -> Result<[QemuObject; 2], PreflightError> {
-    let name = layer_node(&disk.name, layer.inode);
+    let name = layer_node(disk, layer.inode);
     let (file, path) = (format!("{name}-file"), path_text("layer", &layer.path)?);
     let format = ImageOpenOptions {
         read_only: is_sealed || disk.read_only,

@@ -55,9 +55,11 @@ pub(crate) fn layer_prefix(disk: &ShortName) -> String {
     format!("l{:08x}", fnv1a_hash(disk.as_str()) >> 32)
 }
 
-/// The format node of one layer of a disk. The name of its file node has `-file` at the end.
-pub(crate) fn layer_node(disk: &ShortName, inode: u64) -> String {
-    format!("{}-{inode:x}", layer_prefix(disk))
+/// The format node of one layer of a disk. The name of its file node has `-file` at the end. While a disk moves, QEMU
+/// has the layers of two pools open, whose inode numbers may be the same. So the location is part of the name.
+pub(crate) fn layer_node(disk: &Disk, inode: u64) -> String {
+    let file = inode ^ fnv1a_hash(&disk.location.to_string());
+    format!("{}-{file:x}", layer_prefix(&disk.name))
 }
 
 /// Stands in for the layer that a live restore is writing.
@@ -94,11 +96,23 @@ pub fn netdev_id(nic: &ShortName) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
+    use plasmavmc_types::DiskLocation;
     use proptest::prelude::*;
 
     use super::*;
 
     const MAX_NODE_NAME_BYTES: usize = 31;
+
+    #[test]
+    fn layers_with_the_same_inode_number_in_two_pools_have_different_names() {
+        let [old, new] = ["default", "fast"].map(|pool| {
+            let (pool, volume) = (pool.parse().unwrap(), ShortName::new("root").unwrap());
+            let disk = Disk::new(volume.clone(), DiskLocation::Volume { pool, volume }, 8);
+            format!("{}-file", layer_node(&disk, 12))
+        });
+        assert_ne!(old, new);
+        assert!(old.len().max(new.len()) <= MAX_NODE_NAME_BYTES);
+    }
 
     proptest! {
         #[test]
