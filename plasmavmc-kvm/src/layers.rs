@@ -141,6 +141,13 @@ impl LayerChain {
         self.recover().await.map(drop)
     }
 
+    /// Whether QEMU writes to the volume, and not to a file in another pool.
+    pub async fn is_writing_volume(&self) -> Result<bool, LayerError> {
+        let volume = layer_node(&self.disk, self.run_volume_io(Path::metadata).await?.ino());
+        let graph = query_block_graph(&self.qmp).await?;
+        Ok(graph.child(&disk_node(&self.disk.name), "file") == Some(volume.as_str()))
+    }
+
     /// Switches writes to the volume, an empty overlay on the file that QEMU writes in another pool. This can be repeated.
     pub async fn switch_to_volume(&self) -> Result<(), LayerError> {
         cancel_merge(&self.qmp, &self.disk.name).await?;

@@ -12,6 +12,7 @@
 //! comparison; change or remove a layer that an operation or a resync reads.
 
 pub mod compare;
+pub mod moving;
 pub mod resync;
 mod scrub;
 pub mod seal;
@@ -91,7 +92,7 @@ pub enum Completion {
 
 /// In the order in which they are done. One that fails does not hold up the others.
 pub fn completions(view: &ClusterView, vm: VmId, host: HostId, is_quiesced: bool) -> Vec<Completion> {
-    let next = if snapshots::disk_move::pending(view, vm, host).is_some() {
+    let next = if moving::pending(view, vm, host).is_some() {
         Some(Completion::Move)
     } else {
         pending_rename(view, vm, host).map(|_| Completion::Replacement)

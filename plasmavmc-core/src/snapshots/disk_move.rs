@@ -1,11 +1,5 @@
-//! Moves the disks of a VM to another pool of its host.
-//!
-//! ```text
-//!   Copying     the sealed layers are copied; the VM is protected as before
-//!   Releasing   its replicas and its lease are given up, because both belong to the old pool
-//!   Committed   the spec names empty overlays in the new pool; the host switches QEMU to them, and copies the rest
-//! ```
-//! Until the commit, any failure ends the move. Afterwards the host retries until it is done.
+//! When the disks of a VM may move to another pool of its host, and what the VM is like afterwards.
+//! [`crate::disks::moving`] has the steps.
 //!
 //! Ceph has no layers. A move into or out of it copies the content of the disks, and the VM cannot start meanwhile.
 //!
@@ -15,13 +9,12 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     Disk, DiskLocation, DiskMove, DiskMovePhase, DiskTask, HaPolicy, HostId, OperationId, PoolName, ShortName, VmId,
-    VmSpec, Volume,
+    VmSpec,
 };
 
 use super::{VmDisks, disk_jobs, failed_precondition, restore_points};
 use crate::failover::ha;
 use crate::replicas::ReplicaSet;
-use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::Rejection;
@@ -71,15 +64,6 @@ pub fn copies_content(view: &ClusterView, record: &DiskMove) -> bool {
 /// Whether a VM has such a move.
 pub(super) fn is_copying_content(view: &ClusterView, vm: &VmView) -> bool {
     vm.disk_move().is_some_and(|record| copies_content(view, record))
-}
-
-/// The move that this host has to complete.
-pub fn pending(view: &ClusterView, vm: VmId, host: HostId) -> Option<&DiskMove> {
-    view.vms
-        .get(&vm)
-        .filter(|vm| vm.host() == Some(host))?
-        .disk_move()
-        .filter(|record| record.phase == DiskMovePhase::Committed)
 }
 
 /// A move ends with its operation, unless it is committed.
@@ -250,138 +234,7 @@ impl VmDisks<'_> {
             "it could no longer fail over, because {cause}. Move all disks and eject ISO images, or set its ha to off"
         )))
     }
-
-    /// Whether no other host can take the VM over.
-    pub fn is_released(&self) -> bool {
-        self.vm.replicas.is_none() && (self.is_off() || !self.vm.is_leased())
-    }
-
-    /// Makes the files that the move has staged the VM's disks.
-    pub fn commit_move(&self, record: &DiskMove, voters: usize) -> Result<Transaction, Rejection> {
-        let stored = self.vm.status.as_ref().filter(|_| self.is_released());
-        let stored = stored.ok_or_else(|| {
-            self.cannot_move("its replica or its lease was not released in time. Check the cluster status")
-        })?;
-        let rename = |volume: &mut Volume| {
-            if record
-                .sources
-                .iter()
-                .any(|disk| volume.matches_location(&disk.location))
-            {
-                volume.pool.clone_from(&record.pool);
-            }
-        };
-        let status = stored.value.edit(|fields| {
-            let mut volumes = Vec::from_iter(fields.volumes.clone());
-            volumes.iter_mut().for_each(rename);
-            fields.volumes = volumes.into_iter().collect();
-        });
-        let next = self.record.value.with_spec(self.moved_spec(record, voters)?);
-        let write = self.edit_restore_points(|points| {
-            points
-                .snapshots
-                .iter_mut()
-                .flat_map(|snapshot| &mut snapshot.volumes)
-                .for_each(rename);
-            let backups = points.backups.values_mut().filter_map(|state| state.last.as_mut());
-            backups.flat_map(|last| last.volumes.values_mut()).for_each(rename);
-            points.replacing = Some(record.job);
-            points.disk_move = Some(DiskMove {
-                phase: DiskMovePhase::Committed,
-                ..record.clone()
-            });
-        });
-        Ok(write
-            .expect_absent(Key::Replicas(self.id()))
-            .expect(Key::Status(self.id()), stored.revision)
-            .put(Entry::Status(
-                self.id(),
-                status.map_err(|invalid| self.cannot_move(invalid))?,
-            ))
-            .put(next.map_err(|invalid| self.cannot_move(invalid))?))
-    }
 }
 
 #[cfg(test)]
-mod tests {
-    use plasmavmc_types::ObservedState;
-
-    use super::*;
-    use crate::samples::{Cluster, operation_id, vm_id};
-    use crate::snapshots::start_blocker;
-    use crate::snapshots::tests::{change, disk, name, with_disk};
-    use crate::stored::{CephSource, PoolRecord, RemoteStorage};
-
-    pub fn fast() -> PoolName {
-        PoolName::new("fast").unwrap()
-    }
-
-    /// VM 1 on host 1, which also has the pool `fast`.
-    pub fn with_pool(is_ceph: bool, state: ObservedState) -> Cluster {
-        let host = Cluster::default().with_host(1, |fields| fields.facts.pools = vec![fast()]);
-        let mut cluster = with_disk(host, 1, 1);
-        let source = CephSource {
-            pool: "vms".to_owned(),
-            monitors: Vec::new(),
-            user: String::new(),
-            key: String::new(),
-        };
-        let record = PoolRecord {
-            remote: is_ceph.then_some(RemoteStorage::Ceph(source)),
-            ..PoolRecord::default()
-        };
-        cluster.view.put(record.entry(&fast()), 1);
-        if state == ObservedState::Stopped {
-            cluster = cluster.with_power_off(1);
-        }
-        cluster.with_vm_status(1, |fields| {
-            fields.process = (state == ObservedState::Running).then(crate::samples::qemu_process);
-            fields.state = state;
-            fields.volumes = [disk("root").own_volume().unwrap()].into();
-        })
-    }
-
-    pub fn begin_move(cluster: &mut Cluster) -> Result<(), Rejection> {
-        let record = VmDisks::for_vm(&cluster.view, vm_id(1))?.admit_move(operation_id(1), &[], &fast())?;
-        change(cluster, 1, |points| points.disk_move = Some(record));
-        Ok(())
-    }
-
-    #[test]
-    fn only_a_move_into_ceph_needs_a_stopped_vm_and_keeps_it_from_starting() {
-        let refusal = begin_move(&mut with_pool(true, ObservedState::Running)).unwrap_err();
-        assert!(refusal.message.ends_with("Stop it first"), "{refusal}");
-        begin_move(&mut with_pool(false, ObservedState::Running)).unwrap();
-        for is_ceph in [false, true] {
-            let mut cluster = with_pool(is_ceph, ObservedState::Stopped);
-            begin_move(&mut cluster).unwrap();
-            assert_eq!(start_blocker(&cluster.view, vm_id(1)).is_some(), is_ceph);
-        }
-    }
-
-    #[test]
-    fn a_move_that_would_leave_a_disk_behind_because_it_is_not_created_yet_is_refused() {
-        let fast = fast();
-        let admit = |extra: Disk, names: &[ShortName]| {
-            let cluster = Cluster::default()
-                .with_host(1, |fields| fields.facts.pools = vec![fast.clone()])
-                .with_custom_vm(1, |fields| fields.disks = vec![disk("root"), extra])
-                .with_power_off(1)
-                .with_placement(1, 1)
-                .with_vm_status(1, |fields| {
-                    fields.state = ObservedState::Stopped;
-                    fields.volumes = [disk("root").own_volume().unwrap()].into();
-                });
-            let disks = VmDisks::for_vm(&cluster.view, vm_id(1)).unwrap();
-            disks.admit_move(operation_id(1), names, &fast)
-        };
-        for names in [vec![], vec![name("extra")]] {
-            let message = admit(disk("extra"), &names).unwrap_err().message;
-            let expected = "disk extra has not been created yet. Start the VM once";
-            assert!(message.contains(expected), "{message}");
-        }
-        assert_eq!(admit(disk("extra"), &[name("root")]).unwrap().sources, [disk("root")]);
-        let in_fast = moved_disk(&disk("extra"), &fast);
-        assert_eq!(admit(in_fast, &[]).unwrap().sources, [disk("root")]);
-    }
-}
+pub(crate) mod tests;

@@ -1,4 +1,4 @@
-//! Copies the files of disks to another pool. [`plasmavmc_core::snapshots::disk_move`] has the phases.
+//! Copies the files of disks to another pool. [`plasmavmc_core::disks::moving`] decides the steps.
 //!
 //! ```text
 //!   before the commit   OLD.layer-*  are copied to  NEW.next-TAG.layer-*;  NEW.next-TAG is an empty overlay
@@ -18,11 +18,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::content::{BLOCK_BYTES, is_zero};
-use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::disks::moving::{self, CompletionFacts, CompletionStep, MovedDisk, OldFiles};
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::disk_move::{self, moved_disk};
 use plasmavmc_core::snapshots::tree::{ACTIVE, LayerTree};
-use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, PART_INFIX};
 use plasmavmc_kvm::images::{backing_name, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
@@ -62,31 +61,18 @@ impl DiskManager {
     /// Completes a committed move. This can be repeated.
     pub(super) async fn finish_disk_move(&self, vm: VmId) -> Result<(), DisksError> {
         self.sync_cache().await?;
-        let Some(record) = self.with_view(|view| disk_move::pending(view, vm, self.host).cloned()) else {
+        let Some(record) = self.with_view(|view| moving::pending(view, vm, self.host).cloned()) else {
             return Ok(());
         };
         let completed = async {
             let mover = DiskMover::new(self, (vm, &self.spec(vm)?), &record, &|_| ()).await?;
-            self.finish_replacement(vm).await?;
             mover.complete().await
-        }
-        .await;
-        let next = match &completed {
-            Ok(()) => None,
-
-            Err(error) => Some(DiskMove {
-                problem: Some(error_chain(error)),
-                ..record.clone()
-            }),
         };
-        self.commit_change(|view| {
-            let stored = disk_move::pending(view, vm, self.host)
-                .filter(|stored| stored.job == record.job && Some(*stored) != next.as_ref());
-            Ok(stored
-                .and_then(|_| snapshots::edit_restore_points(view, vm, |points| points.disk_move.clone_from(&next))))
-        })
-        .await?;
-        completed
+        let Err(error) = completed.await else { return Ok(()) };
+        let problem = error_chain(&error);
+        self.commit_change(|view| Ok(moving::note_problem(view, vm, self.host, &problem)))
+            .await?;
+        Err(error)
     }
 }
 
@@ -138,11 +124,11 @@ impl<'a> DiskMover<'a> {
         Ok(self.disks.driver(disk)?.exists(&self.paths.volume(disk)?).await?)
     }
 
-    /// Checks what only this host can know, and returns how many bytes of layers are left to copy.
-    pub async fn check(&self) -> Result<u64, DisksError> {
+    /// Checks what only this host can know, and returns how many bytes are left to copy, and are not sealed.
+    pub async fn check(&self) -> Result<(u64, u64), DisksError> {
         // Ends a merge that has begun before the move, and waits for a start that has begun.
         let lock = self.disks.context.vm_locks.lock(self.vm).await;
-        let mut bytes = 0;
+        let (mut left_bytes, mut unsealed_bytes) = (0, 0);
         for source in &self.record.sources {
             if self.exists(&moved_disk(source, &self.record.pool)).await? {
                 let why = format!(
@@ -152,7 +138,8 @@ impl<'a> DiskMover<'a> {
                 return Err(DisksError::Unmovable(why));
             }
             if !self.copies_content {
-                bytes += self.check_layers(source).await?;
+                left_bytes += self.check_layers(source).await?;
+                unsealed_bytes += self.paths.run_io(source, Path::metadata).await?.blocks() * 512;
             }
         }
         if let Some(machine) = self.disks.adopted_machine(self.vm)? {
@@ -168,7 +155,8 @@ impl<'a> DiskMover<'a> {
         blocking_io(move || Ok(pools.ensure_id(&pool)))
             .await?
             .map_err(StorageError::from)?;
-        self.check_space(bytes).await.map(|()| bytes)
+        self.check_space(left_bytes).await?;
+        Ok((left_bytes, unsealed_bytes))
     }
 
     /// Returns how many bytes are left to copy.
@@ -218,15 +206,6 @@ impl<'a> DiskMover<'a> {
         Ok(())
     }
 
-    /// The size of the files that the guest writes.
-    pub async fn active_bytes(&self) -> Result<u64, DisksError> {
-        let mut bytes = 0;
-        for source in &self.record.sources {
-            bytes += self.paths.run_io(source, Path::metadata).await?.blocks() * 512;
-        }
-        Ok(bytes)
-    }
-
     /// Copies the layers that are sealed now.
     pub async fn stage_layers(&self) -> Result<(), DisksError> {
         for source in &self.record.sources {
@@ -263,42 +242,21 @@ impl<'a> DiskMover<'a> {
         Ok(())
     }
 
-    /// Compares the copies with the checksums, while there still is a replica to repair from.
-    pub async fn verify_copies(&self) -> Result<(), DisksError> {
-        // Known damage in the only copy moves with its checksums: a rotting drive is a reason to move.
-        let is_known = |view: &ClusterView| {
-            let report = snapshots::scrub::last_report(view, self.vm, self.disks.host);
-            report.is_some_and(|it| it.has_damage()) && ReplicaSet::for_vm(view, self.vm).is_none()
-        };
-        if self.disks.with_view(is_known) {
-            return Ok(());
-        }
-        for source in &self.record.sources {
-            let staged = VmPaths(self.paths.0.with_image_files(
-                &source.location,
-                &self.new_file(source, NEXT_INFIX)?,
-                &[],
-            ));
-            if !SealedLayers::new(self.disks, self.vm, &staged, source)
-                .await?
-                .are_intact(self.on_progress)
-                .await?
-            {
-                return Err(DisksError::Unmovable(format!(
-                    "the copy of disk {} is damaged. Scrub the VM, and try again",
-                    source.name
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// A read does not notice data that a damaged layer no longer maps, so the layers are verified before.
-    pub async fn verify_sources(&self) -> Result<(), DisksError> {
+    /// Compares the copied layers with the checksums, or those whose content is about to be copied. A read alone does
+    /// not notice data that a damaged layer no longer maps.
+    pub async fn verify(&self) -> Result<(), DisksError> {
         for source in self.record.sources.iter().filter(|disk| self.paths.has_layers(disk)) {
-            let sealed = SealedLayers::new(self.disks, self.vm, &self.paths, source).await?;
-            if !sealed.are_intact(&|_| ()).await? {
-                let why = format!("disk {} is damaged. Scrub the VM, and try again", source.name);
+            let volume = match self.copies_content {
+                true => self.paths.volume(source)?,
+                false => self.new_file(source, NEXT_INFIX)?,
+            };
+            let paths = VmPaths(self.paths.0.with_image_files(&source.location, &volume, &[]));
+            let sealed = SealedLayers::new(self.disks, self.vm, &paths, source).await?;
+            if !sealed.are_intact(self.on_progress).await? {
+                let why = format!(
+                    "disk {} or its copy is damaged. Scrub the VM, and try again",
+                    source.name
+                );
                 return Err(DisksError::Unmovable(why));
             }
         }
@@ -341,50 +299,98 @@ impl<'a> DiskMover<'a> {
     }
 
     async fn complete(&self) -> Result<(), DisksError> {
-        let machine = self.disks.adopted_machine(self.vm)?;
-        let pool = &self.record.pool;
-        for source in &self.record.sources {
-            if self.copies_content {
-                let has_copy = self.exists(&moved_disk(source, pool)).await?;
-                has_copy
-                    .then_some(())
-                    .ok_or_else(|| DisksError::NoDisk(source.name.to_string()))?;
-                continue;
+        let (disks, vm, sources) = (self.disks, self.vm, &self.record.sources);
+        let mut last = None;
+        loop {
+            let mut facts = CompletionFacts {
+                disks: Vec::new(),
+                has_tried_removal: last == Some(CompletionStep::RemoveOld),
+            };
+            for source in sources {
+                facts.disks.push(self.observe(source).await?);
             }
-            let last = self.new_file(source, LAYER_INFIX)?;
-            if !tokio::fs::try_exists(&last).await? {
-                let old = self.paths.volume(source)?;
-                match &machine {
-                    Some(machine) => self.open_chain(machine, source).await?.switch_to_volume().await?,
-                    None => check_unused(&old)
-                        .await
-                        .map_err(|reason| PreflightError::new("disk", reason))?,
+            let Some(step) = disks.with_view(|view| moving::next_completion(view, vm, disks.host, &facts)) else {
+                return Ok(());
+            };
+            // A step that has had no effect is retried later, like one that has failed.
+            if last.replace(step) == Some(step) {
+                return Err(DisksError::VmInTransition);
+            }
+            match step {
+                CompletionStep::Rename => disks.finish_replacement(vm).await?,
+                CompletionStep::Switch(index) => self.open_chain(&sources[index]).await?.switch_to_volume().await?,
+                CompletionStep::CopyRest(index) => self.copy_rest(&sources[index]).await?,
+                CompletionStep::Attach(index) => self.attach(&sources[index]).await?,
+                CompletionStep::Missing(index) => {
+                    let why = format!(
+                        "the copy of disk {} is gone. Its old volume is kept",
+                        sources[index].name
+                    );
+                    return Err(DisksError::Unmovable(why));
                 }
-                self.copy_firmware().await?;
-                let volume = self.new_volume(source)?;
-                self.copy_layers(source, self.paths.tree(source).await?, &volume)
-                    .await?;
-                self.copy_layer(old, &volume, &self.tag).await?;
+                CompletionStep::RemoveOld => {
+                    let has_tables = self.move_tables().await;
+                    // The operation and the volume list show what stays.
+                    if let Err(error) = self.remove_old_files().await.and(has_tables) {
+                        tracing::warn!(%vm, error = %error_chain(&error), "cannot remove the old files of moved disks");
+                    }
+                }
+                CompletionStep::Finish => {
+                    return disks
+                        .commit_change(|view| Ok(moving::finish(view, vm, disks.host)))
+                        .await;
+                }
             }
+        }
+    }
+
+    async fn observe(&self, source: &Disk) -> Result<MovedDisk, DisksError> {
+        let (moved, last) = (
+            moved_disk(source, &self.record.pool),
+            self.new_file(source, LAYER_INFIX)?,
+        );
+        let is_renamed = self.exists(&moved).await?;
+        let machine = self.disks.adopted_machine(self.vm)?;
+        let open = machine.map(|machine| Arc::clone(&machine.state().borrow().spec));
+        let old_files = if open.is_none_or(|spec| spec.disks.iter().any(|it| it.location == moved.location)) {
+            OldFiles::Closed
+        } else if is_renamed && self.open_chain(source).await?.is_writing_volume().await? {
+            OldFiles::Read
+        } else {
+            OldFiles::Written
+        };
+        let has_last_layer = !self.copies_content && tokio::fs::try_exists(&last).await?;
+        if has_last_layer {
+            // Whoever has renamed it may have died before the name was flushed.
             blocking_io(move || layers::sync_parent(&last)).await?;
-            let disk = moved_disk(source, pool);
-            self.paths.layers(&disk).await?;
-            if let Some(machine) = &machine {
-                self.open_chain(machine, source).await?.attach_sealed_layers().await?;
-                machine
-                    .change_devices(HotplugCommand::RecordMovedDisk {
-                        disk,
-                        images: self.paths.0.images.clone(),
-                    })
-                    .await?;
-            }
+            self.paths.layers(&moved).await?;
         }
-        // A failing drive is a reason to move. The volume list shows what stays there.
-        let has_tables = self.move_tables().await;
-        if let Err(error) = self.remove_old_files().await.and(has_tables) {
-            tracing::warn!(vm = %self.vm, error = %error_chain(&error), "cannot remove the old files of moved disks");
+        let is_copied = has_last_layer || self.copies_content && is_renamed;
+        Ok(MovedDisk { old_files, is_copied })
+    }
+
+    async fn copy_rest(&self, source: &Disk) -> Result<(), DisksError> {
+        let (old, volume) = (self.paths.volume(source)?, self.new_volume(source)?);
+        if self.disks.adopted_machine(self.vm)?.is_none() {
+            let unused = check_unused(&old).await;
+            unused.map_err(|reason| PreflightError::new("disk", reason))?;
         }
-        Ok(())
+        let new_firmware = FirmwareFiles::new(self.disks.context.pools(), self.vm, [self.record.pool.clone()]);
+        if let Some((from, to)) = self.old_firmware().zip(new_firmware) {
+            from.run_io(move |from| from.copy_to(&to)).await?;
+        }
+        self.copy_layers(source, self.paths.tree(source).await?, &volume)
+            .await?;
+        self.copy_layer(old, &volume, &self.tag).await
+    }
+
+    async fn attach(&self, source: &Disk) -> Result<(), DisksError> {
+        self.open_chain(source).await?.attach_sealed_layers().await?;
+        let (disk, images) = (moved_disk(source, &self.record.pool), self.paths.0.images.clone());
+        let machine = self.machine()?;
+        Ok(machine
+            .change_devices(HotplugCommand::RecordMovedDisk { disk, images })
+            .await?)
     }
 
     async fn move_tables(&self) -> Result<(), DisksError> {
@@ -431,22 +437,20 @@ impl<'a> DiskMover<'a> {
         false
     }
 
-    /// No other change of the disk is admitted during the move, so this keeps no lock.
-    async fn open_chain(&self, machine: &Machine, source: &Disk) -> Result<LayerChain, DisksError> {
-        let (qmp, _) = machine.borrow_monitor().await?;
-        Ok(LayerChain {
-            qmp,
-            disk: moved_disk(source, &self.record.pool).with_default_aio(machine.state().borrow().default_aio),
-            volume: self.new_volume(source)?,
-        })
+    fn machine(&self) -> Result<Machine, DisksError> {
+        self.disks.adopted_machine(self.vm)?.ok_or(DisksError::VmInTransition)
     }
 
-    async fn copy_firmware(&self) -> io::Result<()> {
-        let new = FirmwareFiles::new(self.disks.context.pools(), self.vm, [self.record.pool.clone()]);
-        match self.old_firmware().zip(new) {
-            Some((old, new)) => old.run_io(move |old| old.copy_to(&new)).await,
-            None => Ok(()),
-        }
+    /// No other change of the disk is admitted during the move, so this keeps no lock.
+    async fn open_chain(&self, source: &Disk) -> Result<LayerChain, DisksError> {
+        let machine = self.machine()?;
+        let (qmp, _) = machine.borrow_monitor().await?;
+        let aio = machine.state().borrow().default_aio;
+        Ok(LayerChain {
+            qmp,
+            disk: moved_disk(source, &self.record.pool).with_default_aio(aio),
+            volume: self.new_volume(source)?,
+        })
     }
 
     async fn remove_old_files(&self) -> Result<(), DisksError> {
@@ -477,7 +481,7 @@ impl<'a> DiskMover<'a> {
         Ok(())
     }
 
-    /// Gives a volume the sealed layers of a disk. Whole files are copied, so that those with damaged metadata move, too.
+    /// Gives a volume the sealed layers of a disk. It copies whole files, so those with damaged metadata move, too.
     async fn copy_layers(&self, source: &Disk, tree: LayerTree, volume: &Path) -> Result<(), DisksError> {
         let old = self.paths.volume(source)?;
         for tag in tree.0.keys() {
