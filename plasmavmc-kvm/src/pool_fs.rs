@@ -17,3 +17,11 @@ pub async fn run<T: Send + 'static>(
     let path = path.as_ref().to_owned();
     tokio::task::spawn_blocking(move || work(path)).await?
 }
+
+/// Returns `None` if the file was not found. Every other error stays an error.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::tpm::check_entry_index;
 use plasmavmc_proto::node::FirmwareArchive;
 use plasmavmc_types::{FirmwarePart, PoolName, VmId, Volume};
@@ -100,13 +100,6 @@ pub struct FirmwareFiles {
     vm: VmId,
     /// That of the first disk comes first.
     pools: Vec<PathBuf>,
-}
-
-pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 impl FirmwareFiles {

@@ -475,7 +475,7 @@ impl<'a> DiskMover<'a> {
             }
             let replica_meta = crate::pools::replica_meta_name(self.vm);
             let remove =
-                |old: &Path| crate::firmware::if_exists(pool_fs::remove_dir_all(old.with_file_name(replica_meta)));
+                |old: &Path| pool_fs::if_exists(pool_fs::remove_dir_all(old.with_file_name(replica_meta)));
             self.paths.run_io(source, remove).await?;
         }
         Ok(())

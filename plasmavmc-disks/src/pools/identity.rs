@@ -14,7 +14,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
-use plasmavmc_kvm::pool_fs::{self, TEMPORARY_PREFIX};
+use plasmavmc_kvm::pool_fs::{self, TEMPORARY_PREFIX, if_exists};
 use plasmavmc_types::{PoolId, PoolName};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -93,10 +93,7 @@ impl ExpectedPoolIds {
 
     /// Forgets a pool that was removed, so that its name can be used for another directory.
     pub fn forget(&self, pool: &PoolName) -> io::Result<()> {
-        match pool_fs::remove_file(self.path(pool)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        if_exists(pool_fs::remove_file(self.path(pool))).map(drop)
     }
 
     /// Checks that the directory of a pool is the expected one, and returns its id. A pool that was never used may have
@@ -174,9 +171,8 @@ pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn read_pool_id(directory: &Path) -> io::Result<Option<PoolId>> {
-    let file = match pool_fs::open(directory.join(METADATA_DIR).join(POOL_ID_FILE)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
+    let Some(file) = if_exists(pool_fs::open(directory.join(METADATA_DIR).join(POOL_ID_FILE)))? else {
+        return Ok(None);
     };
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskLocation, PoolCapabilities, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
 use tokio::sync::watch;
@@ -326,17 +326,9 @@ pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
     let mark = format!(".{vm}");
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
-        if !entry.file_name().to_string_lossy().contains(&mark) {
-            continue;
-        }
-        let removed = match entry.file_type()?.is_dir() {
-            true => pool_fs::remove_dir_all(entry.path()),
-            false => pool_fs::remove_file(entry.path()),
-        };
-        match removed {
-            // Another host has already removed it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed?,
+        if entry.file_name().to_string_lossy().contains(&mark) {
+            // This removes a plain file, too. Another host may have removed it already.
+            if_exists(pool_fs::remove_dir_all(entry.path()))?;
         }
     }
     // Also if nothing was found: a power cut would bring back what an earlier step has removed and not synced.
@@ -349,10 +341,7 @@ pub fn replica_meta_name(vm: VmId) -> String {
 
 /// Removes the directory of [`replica_meta_dir`] from a pool, unless another host has.
 pub fn remove_replica_meta_in(directory: &Path, vm: VmId) -> io::Result<()> {
-    match pool_fs::remove_dir_all(directory.join(replica_meta_name(vm))) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_exists(pool_fs::remove_dir_all(directory.join(replica_meta_name(vm)))).map(drop)
 }
 
 /// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons. It stays in

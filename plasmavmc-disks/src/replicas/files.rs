@@ -19,7 +19,7 @@ use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, StallWatch};
@@ -128,10 +128,8 @@ impl ReplicaFiles {
     }
 
     fn read_id_file(&self) -> Result<Option<ReplicaIdFile>, KeeperError> {
-        match pool_fs::read(self.meta_dir.join(ID_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => Ok(serde_json::from_slice(&read?).ok()),
-        }
+        let bytes = if_exists(pool_fs::read(self.meta_dir.join(ID_FILE)))?;
+        Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
     /// Creates the disks that were added to the VM. They are empty on the primary, too, while this replica is in sync.
@@ -221,11 +219,8 @@ impl ReplicaFiles {
 
     /// From now on, the files are not a replica.
     pub async fn remove_id(&self) -> Result<(), KeeperError> {
-        self.run_blocking(|files| match pool_fs::remove_dir_all(&files.meta_dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => Ok(removed?),
-        })
-        .await
+        self.run_blocking(|files| Ok(if_exists(pool_fs::remove_dir_all(&files.meta_dir)).map(drop)?))
+            .await
     }
 
     /// Creates the empty files of a replica. The VM's images are fetched first: at a failover, the host that has them
@@ -268,15 +263,12 @@ impl ReplicaFiles {
 
     fn finish_switch(&self) -> Result<(), KeeperError> {
         let marker = self.meta_dir.join(SWITCH_FILE);
-        let tag = match pool_fs::read_to_string(&marker) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            read => read?,
+        let Some(tag) = if_exists(pool_fs::read_to_string(&marker))? else {
+            return Ok(());
         };
         for volume in self.paths.iter().filter(|_| layers::is_tag(&tag)) {
-            match pool_fs::rename(layers::sibling_path(volume, layers::SYNC_INFIX, &tag), volume) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                renamed => renamed?,
-            }
+            let overlay = layers::sibling_path(volume, layers::SYNC_INFIX, &tag);
+            if_exists(pool_fs::rename(overlay, volume))?;
         }
         self.sync_directories()?;
         Ok(layers::remove_if_exists(&marker)?)

@@ -3,14 +3,13 @@
 //! Must never: increment the stamp of such a pool while a record still trusts the content of its replicas.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{PoolName, Replica, VmSpec};
@@ -74,11 +73,8 @@ impl PoolStamper {
         run_blocking(move || {
             context.pools().ensure_id(&pool)?;
             let path = context.pools().mounted_dir(&pool)?.join(STAMP_FILE);
-            match pool_fs::read_to_string(&path) {
-                Ok(text) => Ok((path, text.trim().parse().unwrap_or_default())),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((path, 0)),
-                Err(error) => Err(error.into()),
-            }
+            let text = if_exists(pool_fs::read_to_string(&path))?.unwrap_or_default();
+            Ok((path, text.trim().parse().unwrap_or_default()))
         })
         .await
     }

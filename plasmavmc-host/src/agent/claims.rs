@@ -18,7 +18,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use plasmavmc_guard::claims::parse_claim_number;
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_types::{BootId, HostId, Incarnation, InstanceNonce, VmId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -183,11 +183,8 @@ impl Claimant {
 
 /// Removes the claims of a deleted VM. May hang with the pool's storage.
 pub fn remove_all(pool: &Path, vm: VmId) -> io::Result<()> {
-    match pool_fs::remove_dir_all(claims_dir(pool, vm)) {
-        // Every host of the cluster does this, so the directory may be gone already.
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    // Every host of the cluster does this, so the directory may be gone already.
+    if_exists(pool_fs::remove_dir_all(claims_dir(pool, vm))).map(drop)
 }
 
 /// No volume has such a name, because a [`plasmavmc_types::ShortName`] contains no dot.

@@ -31,7 +31,7 @@ use plasmavmc_kvm::argv::{
 };
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, check_vhost_net, is_permanent_error};
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::preflight::{HostFiles, QemuPrograms};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::tap::TapError;
@@ -535,11 +535,8 @@ impl Provisioner {
     /// Removes the files of a deleted VM, and any remains of its disks unless the disks are to be kept.
     pub async fn remove_vm_files(&self, id: VmId, delete_disks: bool) {
         let vars = self.local_uefi_vars_path(id);
-        match pool_fs::run(&vars, pool_fs::remove_file).await {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(file = %vars.display(), %error, "failed to remove the UEFI variables of a deleted VM");
-            }
-            _ => {}
+        if let Err(error) = if_exists(pool_fs::run(&vars, pool_fs::remove_file).await) {
+            tracing::warn!(file = %vars.display(), %error, "failed to remove the UEFI variables of a deleted VM");
         }
         for (location, pool) in self.pools.split_by_pool() {
             // A directory without the volumes is on this host, and works without their server.

@@ -19,6 +19,7 @@ use std::{fs, io};
 
 use futures::{Stream, StreamExt};
 use plasmavmc_kvm::machine::Hypervisor;
+use plasmavmc_kvm::pool_fs::if_exists;
 use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::{HostPackage, PackageRequest};
 use plasmavmc_store::chain::error_chain;
@@ -361,7 +362,7 @@ fn remove_path(path: &Path) -> io::Result<()> {
     } else {
         fs::remove_file(path)
     };
-    removed.or_else(|error| (error.kind() == io::ErrorKind::NotFound).then_some(()).ok_or(error))
+    if_exists(removed).map(drop)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::pool_fs;
+use crate::pool_fs::{self, if_exists};
 
 /// The length of a path in `sockaddr_un`, without the final zero.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
@@ -135,12 +135,7 @@ impl Listener {
         let mut new_name = name.to_owned();
         new_name.push(".new");
         let new_path = path.with_file_name(new_name);
-        match std::fs::remove_file(&new_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(socket_error(&new_path, ERROR_VERB)(error));
-            }
-            _ => {}
-        }
+        if_exists(std::fs::remove_file(&new_path)).map_err(socket_error(&new_path, ERROR_VERB))?;
         let reachable = short_address(&new_path, ERROR_VERB)?;
         let socket = new_socket(path, ERROR_VERB)?;
         rustix::net::bind(&socket, &reachable.address).map_err(socket_error(path, ERROR_VERB))?;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use super::{backing_name, make, read_header};
 use crate::argv::VolumeLayer;
-use crate::pool_fs;
+use crate::pool_fs::{self, if_exists};
 
 pub const LAYER_INFIX: &str = ".layer-";
 pub const OVERLAY_INFIX: &str = ".overlay-";
@@ -198,10 +198,7 @@ pub fn drop_page_cache(file: &Path) -> io::Result<()> {
 
 /// Removes a file, unless somebody else has.
 pub fn remove_if_exists(file: &Path) -> io::Result<()> {
-    match pool_fs::remove_file(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_exists(pool_fs::remove_file(file)).map(drop)
 }
 
 /// Removes the layers of a volume that is gone.

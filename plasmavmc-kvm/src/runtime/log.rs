@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::OFlags;
 
 use super::RuntimeDirectory;
+use crate::pool_fs::if_exists;
 
 /// A longer log is cut.
 pub const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
@@ -22,10 +23,8 @@ const MAX_CHUNKS: usize = 64;
 impl RuntimeDirectory {
     /// Cuts a log that has become too long, and keeps its end. Returns the number of bytes removed.
     pub fn cap_log(&self, name: &str) -> io::Result<u64> {
-        let log = match self.open_file(name, OFlags::RDWR) {
-            Ok(log) => log,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-            Err(error) => return Err(error),
+        let Some(log) = if_exists(self.open_file(name, OFlags::RDWR))? else {
+            return Ok(0);
         };
         let found = log.metadata()?;
         if found.len() <= MAX_LOG_BYTES {
@@ -43,10 +42,8 @@ impl RuntimeDirectory {
 
     /// The end of a log; empty if there is no log.
     pub fn log_tail(&self, name: &str, bytes: usize) -> io::Result<Vec<u8>> {
-        let log = match self.open_file(name, OFlags::RDONLY) {
-            Ok(log) => log,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
+        let Some(log) = if_exists(self.open_file(name, OFlags::RDONLY))? else {
+            return Ok(Vec::new());
         };
         let length = log.metadata()?.len();
         let kept = length.min(bytes as u64);

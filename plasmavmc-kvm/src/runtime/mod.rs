@@ -36,6 +36,8 @@ use std::path::{Path, PathBuf};
 use plasmavmc_types::VmId;
 use rustix::fs::{AtFlags, FlockOperation, Gid, Mode, OFlags};
 
+use crate::pool_fs::if_exists;
+
 pub use crate::file;
 pub use log::MAX_LOG_BYTES;
 pub use record::StartRecord;
@@ -286,10 +288,8 @@ impl RuntimeDirectory {
 /// Lists the VMs that have a directory. Completes interrupted removals.
 pub fn scan_directories(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
     let mut found = RuntimeScan::default();
-    let entries = match std::fs::read_dir(vms) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
-        Err(error) => return Err(io_error("list", vms)(error)),
+    let Some(entries) = if_exists(std::fs::read_dir(vms)).map_err(io_error("list", vms))? else {
+        return Ok(found);
     };
     for entry in entries {
         let path = entry.map_err(io_error("list", vms))?.path();
@@ -308,10 +308,8 @@ pub fn scan_directories(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
 
 /// The standard library uses descriptors and follows no links.
 fn remove_tree(path: &Path) -> Result<(), RuntimeError> {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", path)(error)),
-        _ => Ok(()),
-    }
+    if_exists(std::fs::remove_dir_all(path)).map_err(io_error("remove", path))?;
+    Ok(())
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RuntimeError {

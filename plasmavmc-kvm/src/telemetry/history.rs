@@ -12,6 +12,7 @@ use std::time::Duration;
 use plasmavmc_agent::message::{NetworkCard, Period, Report};
 
 use super::process::ProcessUsage;
+use crate::pool_fs::if_exists;
 
 /// The length of a step, and how many are kept: an hour, a day, a month and a year.
 const TIERS: [(u32, u32); 4] = [(10, 361), (300, 289), (7200, 373), (86_400, 367)];
@@ -65,10 +66,7 @@ pub fn record(path: &Path, now_s: u32, usage: UsageSample) -> io::Result<()> {
 
 /// Returns the steps that have ended, oldest first. Which length covers a time depends only on `now_s`.
 pub fn read(path: &Path, now_s: u32) -> io::Result<Vec<Period>> {
-    let bytes = match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        bytes => bytes?,
-    };
+    let bytes = if_exists(std::fs::read(path))?.unwrap_or_default();
     let mut periods = Vec::new();
     let mut end_s = now_s - now_s % TIERS[0].0;
     for (tier, (step_s, slots)) in TIERS.into_iter().enumerate() {

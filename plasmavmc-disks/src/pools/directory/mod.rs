@@ -15,7 +15,7 @@ use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, NEXT_INFIX};
 use plasmavmc_kvm::images::{DiskContent, ImageError, QemuImg, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, PreparedSeal, blocking_io, seal_offline};
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{Disk, OperationId, PoolName, VmId, Volume};
 use tokio_util::sync::CancellationToken;
@@ -82,11 +82,8 @@ impl PoolDriver for DirectoryDriver {
     }
 
     async fn exists(&self, volume: &Path) -> Result<bool> {
-        self.run_io(volume, |volume| match volume.symlink_metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            found => found.map(|_| true),
-        })
-        .await
+        self.run_io(volume, |volume| Ok(if_exists(volume.symlink_metadata())?.is_some()))
+            .await
     }
 
     async fn check_unused(&self, volume: &Path) -> Result<()> {
@@ -355,10 +352,8 @@ fn scan_volumes(pool: &PoolName, directory: &Path) -> io::Result<Vec<VolumeInfo>
 /// Removes a file or a directory that was moved aside. It goes after its layers, so that it is listed until all is gone.
 fn remove_aside(path: &Path) -> io::Result<()> {
     layers::remove_all(path)?;
-    match pool_fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => layers::sync_parent(path),
-    }
+    if_exists(pool_fs::remove_dir_all(path))?;
+    layers::sync_parent(path)
 }
 
 /// The prepared and the replaced files in a pool, with the tags of their jobs.

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_types::{HostId, InstanceNonce};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -152,23 +152,19 @@ fn open_probe_file(directory: &Path, own: &Path) -> io::Result<File> {
 fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<HostId, PeerFile>> {
     let mut seen = BTreeMap::new();
     for host in others {
-        match pool_fs::open(directory.join(host.to_string())) {
+        if let Some(file) = if_exists(pool_fs::open(directory.join(host.to_string())))? {
             // The content has to be read before the lock is tested: see the rule in `verdict` about files that do not
             // change.
-            Ok(file) => {
-                let content = read_probe_file(&file)?.filter(|content| content.host == *host);
-                let peer_file = PeerFile {
-                    stamp: content.map(|content| ProbeStamp {
-                        instance: content.instance,
-                        writer: content.writer,
-                        count: content.count,
-                    }),
-                    is_locked: is_locked(&file)?,
-                };
-                seen.insert(*host, peer_file);
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+            let content = read_probe_file(&file)?.filter(|content| content.host == *host);
+            let peer_file = PeerFile {
+                stamp: content.map(|content| ProbeStamp {
+                    instance: content.instance,
+                    writer: content.writer,
+                    count: content.count,
+                }),
+                is_locked: is_locked(&file)?,
+            };
+            seen.insert(*host, peer_file);
         }
     }
     Ok(seen)
