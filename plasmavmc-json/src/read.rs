@@ -2,6 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, ReflectMessage, Value};
+use strsim::levenshtein;
 
 use super::{ApiMessage, Node, describe_value, descriptor, enum_names, short_enum_name};
 use crate::size::parse_size_mb;
@@ -258,8 +259,8 @@ pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
         return format!("{prefix}; did you mean {suggestion}?");
     }
     let common = |known: &str| known.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
-    let closeness = |known: &String| (edit_distance(word, known), std::cmp::Reverse(common(known)));
-    let is_close = |known: &&String| edit_distance(word, known) < word.len().min(3);
+    let closeness = |known: &String| (levenshtein(word, known), std::cmp::Reverse(common(known)));
+    let is_close = |known: &&String| levenshtein(word, known) < word.len().min(3);
     if let Some(suggestion) = known.iter().min_by_key(|known| closeness(known)).filter(is_close) {
         return format!("{prefix}; did you mean {suggestion}?");
     }
@@ -274,20 +275,4 @@ pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
 /// Whether `known` is `word` plus a suffix that starts with an underscore.
 fn has_suffix(known: &str, word: &str) -> bool {
     known.strip_prefix(word).is_some_and(|rest| rest.starts_with('_'))
-}
-
-/// The edit distance: how many letters have to change.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, a) in a.chars().enumerate() {
-        let mut diagonal = i;
-        row[0] = i + 1;
-        for (j, b) in b.iter().enumerate() {
-            let changed = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = changed.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }

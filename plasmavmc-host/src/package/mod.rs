@@ -304,7 +304,7 @@ async fn save_package(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<
     }
     file.flush().await?;
     file.sync_all().await?;
-    let arrived: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    let arrived = format!("{:x}", hash.finalize());
     (arrived == sha256).then_some(()).ok_or(PackageError::Corrupt)
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_types::{ImageName, UserName, VmDefaults};
 use serde::Deserialize;
+use strsim::levenshtein;
 
 use crate::fetch::Checksum;
 use crate::import::SourceFormat;
@@ -95,10 +96,11 @@ impl Catalogue {
     /// The names that are most like this one, at most three, for "did you mean".
     pub fn similar_names(&self, name: &str) -> Vec<&ImageName> {
         let requested = &name.as_bytes()[..name.len().min(MAX_NAME_BYTES)];
+        let text = String::from_utf8_lossy(requested);
         let mut close: Vec<(usize, &ImageName)> = self
             .0
             .keys()
-            .map(|known| (edit_distance(requested, known.as_str().as_bytes()), known))
+            .map(|known| (levenshtein(&text, known.as_str()), known))
             .filter(|(distance, known)| {
                 let known = known.as_str().as_bytes();
                 *distance <= requested.len() / 3 || is_subsequence(requested, known) || is_subsequence(known, requested)
@@ -123,21 +125,6 @@ fn parse_catalogue(path: &Path, text: &str, arch: &str) -> Result<BTreeMap<Image
 fn is_subsequence(short: &[u8], long: &[u8]) -> bool {
     let mut rest = long.iter();
     !short.is_empty() && short.iter().all(|letter| rest.any(|other| other == letter))
-}
-
-/// The edit distance: how many letters have to change.
-fn edit_distance(a: &[u8], b: &[u8]) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, a) in a.iter().enumerate() {
-        let mut diagonal = i;
-        row[0] = i + 1;
-        for (j, b) in b.iter().enumerate() {
-            let changed = diagonal + usize::from(a != b);
-            diagonal = row[j + 1];
-            row[j + 1] = changed.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 #[cfg(test)]
