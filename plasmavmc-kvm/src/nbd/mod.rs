@@ -34,14 +34,9 @@ pub struct NbdClient {
     pub size_bytes: u64,
 }
 
-async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let done = timeout(limit, work).await;
-    done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
 impl NbdClient {
     pub async fn open(mut stream: UnixStream, export: &str) -> io::Result<Self> {
-        with_timeout(REQUEST_TIMEOUT, async {
+        timeout(REQUEST_TIMEOUT, async {
             if (stream.read_u64().await?, stream.read_u64().await?) != (NBD_MAGIC, OPTION_MAGIC) {
                 return Err(io::Error::other("the peer is not an NBD server"));
             }
@@ -56,31 +51,31 @@ impl NbdClient {
             stream.read_u16().await?;
             Ok(Self { stream, size_bytes })
         })
-        .await
+        .await?
     }
 
     pub async fn read(&mut self, start: u64, part: &mut [u8]) -> io::Result<()> {
-        with_timeout(REQUEST_TIMEOUT, async {
+        timeout(REQUEST_TIMEOUT, async {
             self.request(CMD_READ, start, part.len(), &[]).await?;
             self.stream.read_exact(part).await.map(drop)
         })
-        .await
+        .await?
     }
 
     pub async fn write(&mut self, start: u64, part: &[u8]) -> io::Result<()> {
-        with_timeout(REQUEST_TIMEOUT, self.request(CMD_WRITE, start, part.len(), part)).await
+        timeout(REQUEST_TIMEOUT, self.request(CMD_WRITE, start, part.len(), part)).await?
     }
 
     pub async fn write_zeros(&mut self, start: u64, length: u32) -> io::Result<()> {
-        with_timeout(
+        timeout(
             REQUEST_TIMEOUT,
             self.request(CMD_WRITE_ZEROES, start, length as usize, &[]),
         )
-        .await
+        .await?
     }
 
     pub async fn flush(&mut self) -> io::Result<()> {
-        with_timeout(FLUSH_TIMEOUT, self.request(CMD_FLUSH, 0, 0, &[])).await
+        timeout(FLUSH_TIMEOUT, self.request(CMD_FLUSH, 0, 0, &[])).await?
     }
 
     async fn request(&mut self, command: u32, start: u64, length: usize, data: &[u8]) -> io::Result<()> {

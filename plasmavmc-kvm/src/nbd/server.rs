@@ -6,10 +6,9 @@ use std::ops::Range;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 
-use super::{
-    CMD_READ, NBD_MAGIC, OPT_EXPORT_NAME, OPTION_MAGIC, REPLY_MAGIC, REQUEST_MAGIC, REQUEST_TIMEOUT, with_timeout,
-};
+use super::{CMD_READ, NBD_MAGIC, OPT_EXPORT_NAME, OPTION_MAGIC, REPLY_MAGIC, REQUEST_MAGIC, REQUEST_TIMEOUT};
 
 /// Without "fixed newstyle", a client sends no option but the name of the export.
 const NO_ZERO_PADDING: u16 = 2;
@@ -33,7 +32,7 @@ fn require(condition: bool) -> io::Result<()> {
 impl NbdSession {
     /// `exports` has their sizes, by name.
     pub async fn accept(mut stream: UnixStream, exports: &BTreeMap<String, u64>) -> io::Result<Self> {
-        with_timeout(REQUEST_TIMEOUT, async {
+        timeout(REQUEST_TIMEOUT, async {
             stream.write_u64(NBD_MAGIC).await?;
             stream.write_u64(OPTION_MAGIC).await?;
             stream.write_u16(NO_ZERO_PADDING).await?;
@@ -52,7 +51,7 @@ impl NbdSession {
                 cookie: 0,
             })
         })
-        .await
+        .await?
     }
 
     /// Any other request ends the session.
@@ -72,10 +71,10 @@ impl NbdSession {
             &self.cookie.to_be_bytes(),
         ]
         .concat();
-        with_timeout(REQUEST_TIMEOUT, async {
+        timeout(REQUEST_TIMEOUT, async {
             self.stream.write_all(&header).await?;
             self.stream.write_all(data).await
         })
-        .await
+        .await?
     }
 }

@@ -165,7 +165,5 @@ pub(super) async fn probe_nbd(address: SocketAddr, time_limit: Duration) -> std:
             false => Err(std::io::Error::other("the peer is not an NBD server")),
         }
     };
-    timeout(time_limit, greet)
-        .await
-        .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
+    timeout(time_limit, greet).await?
 }
