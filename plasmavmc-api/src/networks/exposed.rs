@@ -115,10 +115,7 @@ pub fn spawn_forwarder(
         warnings,
     };
     task::spawn(async move {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = ports.run() => {}
-        }
+        stop.run_until_cancelled(ports.run()).await;
     })
 }
 

@@ -108,10 +108,7 @@ impl HostNetworks {
             running: running_rx,
         };
         let task = task::spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = reconciler.run() => {}
-            }
+            stop.run_until_cancelled(reconciler.run()).await;
         });
         let networks = Self {
             host,

@@ -141,11 +141,9 @@ async fn connect_port(local: &LocalNode, vm: VmId, vm_name: &str, port: u16) -> 
     let host = local.backend.host;
     let address = local.backend.cache.read(|view| private_address(view, host, vm));
     let address = address.map_err(|why| no_connection_error(vm_name, &why))?;
-    let reached = tokio::select! {
-        () = local.backend.stop.cancelled() => return Err(ApiError::Stopping),
-        reached = connect_with_retry((address, port).into(), CONNECT_TIMEOUT) => reached,
-    };
-    reached.map_err(|error| {
+    let connects = connect_with_retry((address, port).into(), CONNECT_TIMEOUT);
+    let reached = local.backend.stop.run_until_cancelled(connects).await;
+    reached.ok_or(ApiError::Stopping)?.map_err(|error| {
         let kind = error.kind();
         let remedy = format!("check on the console of {vm_name} that the service is running");
         no_connection_error(vm_name, &format!("port {port} is unreachable ({kind}); {remedy}"))

@@ -139,10 +139,8 @@ impl Enrolment {
         let stop = place.backend.stop.clone();
         // Without a quorum nothing can be written yet, but this server is already useful.
         task::spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = this.refresh_host_record(&place, &addresses, leadership) => {}
-            }
+            let refreshes = this.refresh_host_record(&place, &addresses, leadership);
+            stop.run_until_cancelled(refreshes).await;
         });
         Ok(())
     }

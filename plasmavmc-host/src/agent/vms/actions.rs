@@ -145,12 +145,10 @@ impl VmManager {
     fn spawn_boxed_task(&self, work: BoxFuture<'static, HostEvent>) {
         let (news, cancel) = (self.events.clone(), self.cancel.clone());
         self.tasks.spawn(task::boxed(async move {
-            let event = tokio::select! {
-                () = cancel.cancelled() => return,
-                event = work => event,
-            };
-            // An error means that the loop has ended, so the result no longer matters.
-            let _ = news.send(event).await;
+            if let Some(event) = cancel.run_until_cancelled(work).await {
+                // An error means that the loop has ended, so the result no longer matters.
+                let _ = news.send(event).await;
+            }
         }));
     }
 

@@ -152,11 +152,7 @@ impl VmManager {
     /// Adopts running VMs, then keeps this host in its desired state until stopped. QEMUs keep running.
     pub async fn run(mut self, mut receiver: mpsc::Receiver<HostEvent>) {
         let stop = self.deps.stop.clone();
-        let is_ready = tokio::select! {
-            () = stop.cancelled() => false,
-            () = self.adopt_and_catch_up() => true,
-        };
-        if is_ready {
+        if stop.run_until_cancelled(self.adopt_and_catch_up()).await.is_some() {
             self.deps.keepers.stop_orphaned_daemons();
             self.event_loop(&mut receiver).await;
         }

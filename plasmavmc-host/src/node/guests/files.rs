@@ -85,11 +85,8 @@ pub async fn read(
     let stop = local.backend.stop.clone();
     task::spawn(async move {
         let _permit = permit;
-        let sent = tokio::select! {
-            () = stop.cancelled() => Err(ApiError::Stopping),
-            sent = send_file(&machine, &path, found, &sender) => sent,
-        };
-        if let Err(error) = sent {
+        let sent = stop.run_until_cancelled(send_file(&machine, &path, found, &sender));
+        if let Err(error) = sent.await.unwrap_or(Err(ApiError::Stopping)) {
             error_slot.send(Err(error.into()));
         }
     });
