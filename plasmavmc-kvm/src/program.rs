@@ -6,21 +6,19 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use rustix::process::Resource;
-use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
+use tokio::io::BufReader;
 use tokio::process::Child;
 
 use crate::answer::{self, AnswerLimit};
 use crate::launcher::LaunchCommandExt;
 use crate::refused::{PreflightError, PreflightReason};
-use crate::tool::Tool;
+use crate::tool::{Tool, read_stderr};
 
 const OUTPUT_LIMIT: AnswerLimit = AnswerLimit::new(1 << 20, 16_384);
-/// Enough of an error message to understand it.
-const MAX_STDERR_BYTES: u64 = 16 << 10;
 
 /// The resources that one run may use.
 #[derive(Debug, Clone, Copy)]
@@ -114,29 +112,17 @@ pub(crate) async fn run(
             source,
         }),
         Ok(Err(source)) => Err(start_error(source)),
-        Ok(Ok(output)) if output.status.success() => Ok(output.stdout),
-        Ok(Ok(output)) => Err(ProgramError::Failed {
-            message: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        }),
+        Ok(Ok((status, output, _))) if status.success() => Ok(output),
+        Ok(Ok((_, _, message))) => Err(ProgramError::Failed { message }),
     }
 }
 
-async fn collect_output(child: &mut Child) -> io::Result<Output> {
-    let pipes = child.stdout.take().zip(child.stderr.take());
-    let (stdout, stderr) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-    let (stdout, stderr) = tokio::try_join!(
-        answer::read_to_end(BufReader::new(stdout), OUTPUT_LIMIT),
-        read_error_message(stderr)
-    )?;
-    let status = child.wait().await?;
-    Ok(Output { status, stdout, stderr })
-}
-
-/// Reads only its beginning. The pipe is closed then, which ends the writer.
-async fn read_error_message(stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    stream.take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await?;
-    Ok(bytes)
+/// Returns how the program ended, its output, and its error message.
+async fn collect_output(child: &mut Child) -> io::Result<(ExitStatus, Vec<u8>, String)> {
+    let stdout = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
+    let errors = read_stderr(child.stderr.take());
+    let (output, message) = tokio::try_join!(answer::read_to_end(stdout, OUTPUT_LIMIT), errors)?;
+    Ok((child.wait().await?, output, message))
 }
 
 #[cfg(test)]
