@@ -79,7 +79,7 @@ impl Replication {
         let is_halted = self.is_guest_halted();
         if is_halted || self.query_run_state().await? == "io-error" {
             // The guest may have powered off just before the pause.
-            ignore_refusal(self.qmp.execute_raw("cont", json!({}), COMMAND_TIMEOUT).await)?;
+            ignore_refusal(self.qmp.execute("cont", json!({})).await)?;
         }
         if is_halted {
             std::fs::remove_file(self.directory.join(file::HALTED_MARKER))?;
@@ -151,12 +151,8 @@ impl Replication {
     }
 
     pub(super) async fn query_run_state(&self) -> Result<String, ReplicationError> {
-        let answer = self.qmp.execute_raw("query-status", json!({}), COMMAND_TIMEOUT).await?;
-        Ok(answer
-            .get("status")
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-            .to_owned())
+        let answer = self.qmp.execute("query-status", json!({})).await?;
+        Ok(answer["status"].as_str().unwrap_or_default().to_owned())
     }
 
     /// The commands that make these replicas the members of each quorum node, from whatever state an earlier change has

@@ -130,9 +130,7 @@ impl Replication {
     }
 
     async fn query_block_graph(&self) -> Result<BlockGraph, ReplicationError> {
-        let answer = self
-            .qmp
-            .execute_raw("x-debug-query-block-graph", json!({}), COMMAND_TIMEOUT);
+        let answer = self.qmp.execute("x-debug-query-block-graph", json!({}));
         Ok(BlockGraph::from_qmp_reply(&answer.await?))
     }
 

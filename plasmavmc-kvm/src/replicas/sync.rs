@@ -44,9 +44,7 @@ impl BlockNodes {
 
 impl Replication {
     pub(super) async fn query_block_nodes(&self) -> Result<BlockNodes, ReplicationError> {
-        let answer = self
-            .qmp
-            .execute_raw("query-named-block-nodes", json!({ "flat": true }), COMMAND_TIMEOUT);
+        let answer = self.qmp.execute("query-named-block-nodes", json!({ "flat": true }));
         let mut answer = answer.await?;
         let nodes = answer.as_array_mut().into_iter().flatten().map(Value::take);
         let named = nodes.filter_map(|node| {
@@ -122,7 +120,7 @@ impl Replication {
                     problem: problem.to_string(),
                 })?;
             let options = replica.blockdev_options(disk, *address);
-            self.qmp.execute_raw("blockdev-add", options, COMMAND_TIMEOUT).await?;
+            self.qmp.execute("blockdev-add", options).await?;
         }
         let nodes = self.query_block_nodes().await?;
         for disk in &self.disks {
