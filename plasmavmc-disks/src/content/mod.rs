@@ -91,10 +91,7 @@ impl DiskTools {
         placed: &VmResources,
         changed: Option<&[VolumeLayer]>,
     ) -> Result<(LocalExport, PathBuf, BTreeSet<u64>), ReplicaError> {
-        let path = placed
-            .resolve_image(&format!("disks[{}]", disk.name), &disk.location)?
-            .0
-            .to_owned();
+        let path = placed.disk_path(disk)?.to_owned();
         let mut blocks = match changed {
             None => {
                 self.matching_blocks(&(disk.clone(), placed.clone()), |extent| !extent.zero)

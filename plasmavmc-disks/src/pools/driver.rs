@@ -175,9 +175,3 @@ impl Drivers {
 pub fn staged_path(volume: &Path, tag: &str) -> PathBuf {
     layers::sibling_path(volume, NEXT_INFIX, tag)
 }
-
-pub(super) fn volume_path<'a>(disk: &'a Disk, resources: &'a VmResources) -> Result<&'a Path> {
-    Ok(resources
-        .resolve_image(&format!("disks[{}]", disk.name), &disk.location)?
-        .0)
-}

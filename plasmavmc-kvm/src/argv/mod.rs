@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{CpuModel, DiskAio, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
+use plasmavmc_types::{CpuModel, Disk, DiskAio, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::{PreflightError, PreflightReason};
@@ -214,6 +214,11 @@ impl VmResources {
             (image.path, image.layers) = (path.to_owned(), layers.to_vec());
         }
         resources
+    }
+
+    /// The path of a disk on this host. An error names the disk.
+    pub fn disk_path<'a>(&'a self, disk: &'a Disk) -> Result<&'a Path, PreflightError> {
+        Ok(self.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?.0)
     }
 
     /// The path of an image on this host, and whether it is a file or a block device.

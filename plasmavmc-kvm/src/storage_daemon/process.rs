@@ -121,7 +121,7 @@ impl LocalExport {
 /// Stops older daemons of the same file, and exports it to the primary. Returns the listening address.
 pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
     let ReplicaExportParams { disk, placed, keys, .. } = params;
-    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    let path = placed.disk_path(disk)?;
     close_replica(&volume_of(path)).await?;
     let socket = params.listener.listen()?;
     let address = socket
@@ -156,7 +156,7 @@ pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAdd
 /// Opens a disk for this process alone. `is_written`: through [`LocalExport::nbd`]. The daemon can open no other file, so
 /// it cannot seal the disk.
 pub async fn export_locally(disk: &Disk, placed: &VmResources, is_written: bool) -> Result<LocalExport, ReplicaError> {
-    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    let path = placed.disk_path(disk)?;
     let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
     // Nobody else can enter it.
     let directory = tempfile::tempdir().map_err(unreachable)?;
@@ -217,7 +217,7 @@ async fn start(
     export: &Value,
     keys: Option<&Path>,
 ) -> Result<Child, ReplicaError> {
-    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    let path = placed.disk_path(disk)?;
     let mut nodes = VerifiedDisk::verify(&for_daemon(disk), placed).await?.block_nodes()?;
     let ceph = placed.ceph(&disk.location);
     let mut tool = match ceph {

@@ -27,7 +27,7 @@ use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{Disk, OperationId, VmId, Volume};
 
 use crate::pools::directory::DirectoryDriver;
-use crate::pools::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path, volume_path};
+use crate::pools::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path};
 
 const FORMER_INFIX: &str = ".former-";
 
@@ -96,7 +96,7 @@ impl CephDriver {
     async fn read_ranges(&self, disk: &Disk, resources: &VmResources, since: Option<&str>) -> Result<DiskReader> {
         let ranges = self
             .ceph
-            .changed_ranges(image_name(volume_path(disk, resources)?), disk.size_mb, since)
+            .changed_ranges(image_name(resources.disk_path(disk)?), disk.size_mb, since)
             .await?;
         Ok(DiskTools::open_ranges(disk, resources, &ranges).await?)
     }
@@ -148,7 +148,7 @@ impl PoolDriver for CephDriver {
     }
 
     async fn create(&self, field: &str, disk: &Disk, resources: &VmResources) -> Result<()> {
-        let volume = volume_path(disk, resources)?;
+        let volume = resources.disk_path(disk)?;
         if self.exists(volume).await? {
             return Ok(());
         }
@@ -170,7 +170,7 @@ impl PoolDriver for CephDriver {
     }
 
     async fn grow(&self, field: &str, disk: &Disk, resources: &VmResources) -> Result<()> {
-        let volume = volume_path(disk, resources)?;
+        let volume = resources.disk_path(disk)?;
         let (found_bytes, requested_bytes) = (self.size_bytes(field, volume).await?, disk.size_mb << 20);
         if found_bytes > requested_bytes {
             let path = self.display_path(volume);
@@ -301,13 +301,13 @@ impl PoolDriver for CephDriver {
 
     async fn content(&self, disk: &Disk, resources: &VmResources, seal: Option<&Seal>) -> Result<DiskContent> {
         let resources = seal.map_or_else(|| resources.clone(), |seal| seal.resources(disk, resources));
-        let size_bytes = self.size_bytes("disk", volume_path(disk, &resources)?).await?;
+        let size_bytes = self.size_bytes("disk", resources.disk_path(disk)?).await?;
         Ok(DiskContent::with_size(disk, &resources, size_bytes).await?)
     }
 
     async fn create_writer(&self, disk: &Disk, resources: &VmResources) -> Result<DiskWriter> {
         self.ceph
-            .create(image_name(volume_path(disk, resources)?), disk.size_mb << 20)
+            .create(image_name(resources.disk_path(disk)?), disk.size_mb << 20)
             .await?;
         Ok(DiskTools::open_empty(disk, resources).await?)
     }

@@ -21,7 +21,7 @@ use plasmavmc_types::{Disk, OperationId, PoolName, VmId, Volume};
 use tokio_util::sync::CancellationToken;
 
 use self::replaced::REPLACED_DIR_INFIX;
-use super::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path, volume_path};
+use super::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path};
 use crate::pools::identity::PoolError;
 use crate::pools::{Pools, remove_vm_files_in};
 
@@ -116,7 +116,7 @@ impl PoolDriver for DirectoryDriver {
     }
 
     async fn grow(&self, field: &str, disk: &Disk, resources: &VmResources) -> Result<()> {
-        let path = volume_path(disk, resources)?;
+        let path = resources.disk_path(disk)?;
         self.qemu_img.resize(field, path, disk.format, disk.size_mb).await?;
         Ok(())
     }
