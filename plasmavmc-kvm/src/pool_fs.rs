@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub use plasmavmc_sandbox::pool_fs::*;
 
@@ -24,4 +25,10 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Whether the last change of a file is known to be longer ago than this.
+pub fn is_older(entry: &DirEntry, limit: Duration) -> bool {
+    let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+    age().is_some_and(|age| age > limit)
 }

@@ -3,7 +3,6 @@
 //! Must never: remove an image that a disk is a clone of, also if the disk belongs to a VM that no record knows.
 
 use std::collections::BTreeSet;
-use std::fs::Metadata;
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -167,8 +166,7 @@ fn clean_pool(
             files.push(entry.path());
             continue;
         }
-        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        if age().is_some_and(|age| age > PARTIAL_FILE_RETENTION) {
+        if pool_fs::is_older(&entry, PARTIAL_FILE_RETENTION) {
             layers::remove_if_exists(&entry.path())?;
         }
     }
@@ -216,21 +214,11 @@ fn clean_pool(
 fn remove_temporary_files(directory: &Path) -> io::Result<()> {
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
-        let is_temporary = entry
-            .file_name()
-            .to_string_lossy()
-            .starts_with(pool_fs::TEMPORARY_PREFIX);
-        let age = || {
-            entry
-                .metadata()
-                .ok()
-                .filter(Metadata::is_file)?
-                .modified()
-                .ok()?
-                .elapsed()
-                .ok()
-        };
-        if is_temporary && age().is_some_and(|age| age > TEMPORARY_FILE_RETENTION) {
+        let name = entry.file_name();
+        if name.to_string_lossy().starts_with(pool_fs::TEMPORARY_PREFIX)
+            && entry.metadata().is_ok_and(|found| found.is_file())
+            && pool_fs::is_older(&entry, TEMPORARY_FILE_RETENTION)
+        {
             layers::remove_if_exists(&entry.path())?;
         }
     }

@@ -352,12 +352,8 @@ impl Drop for PartialImage {
 /// Removes partial images that old crashes left behind. A younger one may be under construction on another host.
 pub(super) fn remove_stale_partials(directory: &Path, prefix: &OsStr, max_age: Duration) {
     let is_stale = |entry: &DirEntry| {
-        let is_ours = entry
-            .file_name()
-            .as_encoded_bytes()
-            .starts_with(prefix.as_encoded_bytes());
-        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        is_ours && age().is_some_and(|age| age > max_age)
+        let name = entry.file_name();
+        name.as_encoded_bytes().starts_with(prefix.as_encoded_bytes()) && pool_fs::is_older(entry, max_age)
     };
     let Ok(entries) = pool_fs::read_dir(directory) else {
         return;

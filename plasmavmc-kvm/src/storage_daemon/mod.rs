@@ -27,7 +27,6 @@ use crate::images::{ImageError, QemuImg, layers};
 use crate::pool_fs;
 use crate::refused::PreflightError;
 use plasmavmc_types::Disk;
-use tokio::task::spawn_blocking;
 
 pub use listener::{ReplicaListener, can_filter_connections, listen_for_probes, source_address};
 pub use process::{
@@ -98,17 +97,13 @@ pub async fn grow(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Result
 /// Gives a file another name beside its own, so that nothing overwrites it. Returns the new name.
 pub async fn move_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
     close_replica(path).await?;
-    let file = path.to_owned();
-    let moved = spawn_blocking(move || rename_aside(&file));
-    let moved = moved.await.unwrap_or_else(|stopped| Err(stopped.into()));
+    let moved = pool_fs::run(path, |path| rename_aside(&path)).await;
     moved.map_err(ReplicaError::io("move aside", path))
 }
 
 fn rename_aside(path: &Path) -> io::Result<PathBuf> {
     for number in 1..=MAX_SET_ASIDE_FILES {
-        let mut name = path.as_os_str().to_owned();
-        name.push(format!(".aside-{number}"));
-        let aside = PathBuf::from(name);
+        let aside = path.with_added_extension(format!("aside-{number}"));
         if !aside.try_exists()? {
             let rename = || pool_fs::rename_no_replace(path, &aside);
             return layers::rename_volume(path, &aside, rename).map(|()| aside);
