@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
+use futures::FutureExt;
 use plasmavmc_core::reconcile::{FREEZE_EARLY_MS, HostSnapshot, LeaseActivity, MachinePhase, OwnLease};
 use plasmavmc_disks::pools::storage;
 use plasmavmc_kvm::machine::Machine;
@@ -63,30 +64,24 @@ impl VmManager {
         let Some(machine) = self.find_machine(vm, attempt) else {
             return;
         };
-        let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);
-        self.spawn_task(async move {
-            let result = machine.mark_frozen().await.map_err(|error| error_chain(&error));
-            HostEvent::LeaseActionFinished { vm, action_id, result }
+        self.spawn_lease_action(vm, LeaseActivity::Freezing, async move {
+            machine.mark_frozen().await.map_err(|error| error_chain(&error))
         });
     }
 
     pub(super) fn freeze(&mut self, vm: VmId, machine: Machine) {
         tracing::warn!(%vm, "host lease expiring; freezing the VM");
-        let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);
-        self.spawn_task(async move {
+        self.spawn_lease_action(vm, LeaseActivity::Freezing, async move {
             let frozen = failpoint::FREEZE.wrap(machine.freeze()).await;
-            let result = frozen.map_err(|error| error_chain(&error));
-            HostEvent::LeaseActionFinished { vm, action_id, result }
+            frozen.map_err(|error| error_chain(&error))
         });
     }
 
     pub(super) fn thaw(&mut self, vm: VmId, machine: Machine, incarnation: Incarnation, epoch: Epoch) {
-        let action_id = self.begin_lease_action(vm, LeaseActivity::Thawing);
         let (kv, host) = (Arc::clone(&self.deps.kv), self.deps.host);
         let provisioner = Arc::clone(&self.deps.provisioner);
-        self.spawn_task(async move {
-            let result = verify_and_thaw(&*kv, &provisioner, (vm, host, incarnation), machine, epoch).await;
-            HostEvent::LeaseActionFinished { vm, action_id, result }
+        self.spawn_lease_action(vm, LeaseActivity::Thawing, async move {
+            verify_and_thaw(&*kv, &provisioner, (vm, host, incarnation), machine, epoch).await
         });
     }
 
@@ -106,9 +101,8 @@ impl VmManager {
         let Some(spec) = record.map(|record| record.value.spec().clone()) else {
             return;
         };
-        let action_id = self.begin_lease_action(vm, LeaseActivity::Updating);
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
-        self.spawn_task(async move {
+        self.spawn_lease_action(vm, LeaseActivity::Updating, async move {
             let set = async {
                 let lease = match leased {
                     Some(incarnation) => {
@@ -136,15 +130,19 @@ impl VmManager {
                     .map_err(|error| error_chain(&error))
             };
             let late = Err("the storage or the guard has not responded yet".to_owned());
-            let result = timeout(SET_LEASE_TIMEOUT, set).await.unwrap_or(late);
-            HostEvent::LeaseActionFinished { vm, action_id, result }
+            timeout(SET_LEASE_TIMEOUT, set).await.unwrap_or(late)
         });
     }
 
-    fn begin_lease_action(&mut self, vm: VmId, holding: LeaseActivity) -> u64 {
+    fn spawn_lease_action(
+        &mut self,
+        vm: VmId,
+        activity: LeaseActivity,
+        work: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
         let action_id = self.next_action_id();
-        self.entries.entry(vm).or_default().lease_action = Some((holding, action_id));
-        action_id
+        self.entries.entry(vm).or_default().lease_action = Some((activity, action_id));
+        self.spawn_task(work.map(move |result| HostEvent::LeaseActionFinished { vm, action_id, result }));
     }
 
     pub(super) fn on_lease_action_finished(&mut self, vm: VmId, action_id: u64, result: Result<(), String>) {
