@@ -193,16 +193,25 @@ pub enum AgentError {
 /// The running host agent. QEMUs keep running after it is stopped.
 #[derive(Debug)]
 pub struct HostAgent {
-    images: ImageManager,
-    volumes: PoolVolumes,
-    consoles: ConsoleHub,
-    installer: GuestAgentInstaller,
-    keepers: Keepers,
-    disks: DiskManager,
-    local_shutdown: LocalShutdown,
-    rights: watch::Receiver<HostRights>,
-    session_refusal: watch::Receiver<Option<String>>,
-    port_warnings: watch::Sender<Vec<String>>,
+    /// The images in the pools of this host.
+    pub images: ImageManager,
+    /// The volumes in the pools of this host.
+    pub volumes: PoolVolumes,
+    /// The consoles of the VMs on this host.
+    pub consoles: ConsoleHub,
+    /// Installs this host's plasmavmc-agent in guests.
+    pub installer: GuestAgentInstaller,
+    /// The keepers of the disk replicas on this host.
+    pub keepers: Keepers,
+    /// The layers of the disks on this host.
+    pub disks: DiskManager,
+    pub local_shutdown: LocalShutdown,
+    /// The session and the lease of this host.
+    pub rights: watch::Receiver<HostRights>,
+    /// Why this host cannot open its session.
+    pub session_refusal: watch::Receiver<Option<String>>,
+    /// What this host reports about exposed ports that it cannot open.
+    pub port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -278,55 +287,6 @@ impl HostAgent {
             stop,
             tasks,
         })
-    }
-
-    /// The consoles of the VMs on this host.
-    pub fn consoles(&self) -> ConsoleHub {
-        self.consoles.clone()
-    }
-
-    /// Installs this host's plasmavmc-agent in guests.
-    pub fn installer(&self) -> GuestAgentInstaller {
-        self.installer.clone()
-    }
-
-    /// The keepers of the disk replicas on this host.
-    pub fn keepers(&self) -> Keepers {
-        self.keepers.clone()
-    }
-
-    /// The layers of the disks on this host.
-    pub fn disks(&self) -> DiskManager {
-        self.disks.clone()
-    }
-
-    pub fn local_shutdown(&self) -> LocalShutdown {
-        self.local_shutdown.clone()
-    }
-
-    /// The images in the pools of this host.
-    pub fn images(&self) -> ImageManager {
-        self.images.clone()
-    }
-
-    /// The volumes in the pools of this host.
-    pub fn volumes(&self) -> PoolVolumes {
-        self.volumes.clone()
-    }
-
-    /// What this host reports about exposed ports that it cannot open.
-    pub fn port_warnings(&self) -> watch::Sender<Vec<String>> {
-        self.port_warnings.clone()
-    }
-
-    /// The session and the lease of this host.
-    pub fn rights(&self) -> watch::Receiver<HostRights> {
-        self.rights.clone()
-    }
-
-    /// Why this host cannot open its session.
-    pub fn session_refusal(&self) -> watch::Receiver<Option<String>> {
-        self.session_refusal.clone()
     }
 
     /// Stops all tasks and releases the VMs, which keep running.

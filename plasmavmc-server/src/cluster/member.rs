@@ -229,9 +229,9 @@ impl MemberStarter {
         task::spawn(stop_controller.clone().run_until_cancelled_owned(voters));
         let port_forwarding = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
-            run_operations(&member, agent.disks());
+            run_operations(&member, agent.disks.clone());
             let state_dir = &self.config.directories.state;
-            exposed::spawn_forwarder(Arc::clone(&member), listen, state_dir, agent.port_warnings())
+            exposed::spawn_forwarder(Arc::clone(&member), listen, state_dir, agent.port_warnings.clone())
         });
         let (routes, accepts) = (cluster_router(&member, service), AcceptMode::Tls(accepted));
         let serving = serve_connections(
@@ -303,7 +303,7 @@ impl MemberStarter {
         agent: Option<&HostAgent>,
     ) -> Arc<node::LocalNode> {
         let tls = Arc::clone(&endpoint.tls.client_config);
-        let devices = HostDevices::new(backend.clone(), tls, agent.map(HostAgent::disks));
+        let devices = HostDevices::new(backend.clone(), tls, agent.map(|agent| agent.disks.clone()));
         backend.engine.spawn(devices.clone().run());
         let local = Arc::new(node::LocalNode::from(LocalNodeInner {
             backup_listings: node::BackupListings::default(),
@@ -312,14 +312,14 @@ impl MemberStarter {
             node: node.clone(),
             keys: Arc::clone(&endpoint.keys),
             devices,
-            images: agent.map(HostAgent::images),
-            volumes: agent.map(HostAgent::volumes),
-            departure: agent.map(HostAgent::local_shutdown),
-            keepers: agent.map(HostAgent::keepers),
-            session_refusal: agent.map(HostAgent::session_refusal),
-            consoles: agent.map(HostAgent::consoles).unwrap_or_default(),
-            installer: agent.map(HostAgent::installer).unwrap_or_default(),
-            disks: agent.map(HostAgent::disks),
+            images: agent.map(|agent| agent.images.clone()),
+            volumes: agent.map(|agent| agent.volumes.clone()),
+            departure: agent.map(|agent| agent.local_shutdown.clone()),
+            keepers: agent.map(|agent| agent.keepers.clone()),
+            session_refusal: agent.map(|agent| agent.session_refusal.clone()),
+            consoles: agent.map(|agent| agent.consoles.clone()).unwrap_or_default(),
+            installer: agent.map(|agent| agent.installer.clone()).unwrap_or_default(),
+            disks: agent.map(|agent| agent.disks.clone()),
             packages: self.package_installer(),
             power_command: self.config.server.power_command.clone(),
         }));

@@ -52,7 +52,7 @@ fn a_host_heartbeats_in_its_session_and_a_restarted_server_goes_on_in_it() {
             heartbeat.facts.accelerator
         );
         assert!(heartbeat.capacity.vcpus > 0);
-        let mut rights = agent.rights();
+        let mut rights = agent.rights.clone();
         let heard = rights.wait_for(|rights| rights.session.is_some() && rights.lease.is_some());
         assert!(tokio::time::timeout(SOON, heard).await.unwrap().is_ok());
         agent.stop().await;
@@ -92,7 +92,7 @@ fn a_host_whose_guard_cannot_come_back_falls_silent_until_one_runs_again() {
             warnings.first().filter(says_why).map(drop)
         };
         place.until("warned of", SOON, warned).await;
-        let rights = agent.rights();
+        let rights = agent.rights.clone();
         let is_silent = || {
             rights
                 .borrow()

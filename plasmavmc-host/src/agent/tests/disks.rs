@@ -310,7 +310,7 @@ fn the_names_of_volumes_that_are_deleted_together_are_all_free() {
             record.with_spec(spec.unwrap()).unwrap()
         };
         place.want(vm, with_one_disk).await;
-        let volumes = agent.volumes();
+        let volumes = agent.volumes.clone();
         for name in ["a", "b"] {
             volumes.notify_deleted(disk(name).own_volume().unwrap(), vm).await;
         }
@@ -327,7 +327,7 @@ fn the_names_of_volumes_that_are_deleted_together_are_all_free() {
 fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
     at_a_place(async |place| {
         let agent = place.agent().await;
-        let volumes = agent.volumes();
+        let volumes = agent.volumes.clone();
         let spec = small_with("db", |fields| fields.disks = vec![disk("root")]);
         let (vm, _) = place.create(spec).await;
         place.until_running(vm).await;

@@ -236,7 +236,7 @@ fn a_guest_with_an_agent_is_ready_restarted_rebooted_and_stopped_gracefully() {
             heartbeat.value.facts.files.contains(&kernel).then_some(())
         };
         place.until("telling of the kernel", SOON, tells).await;
-        let mut console = agent.consoles().attach(vm).unwrap();
+        let mut console = agent.consoles.attach(vm).unwrap();
         let Some(ConsoleChunk::Bytes(history)) = console.next_output().await else {
             panic!("the console shows nothing")
         };

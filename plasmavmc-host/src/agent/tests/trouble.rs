@@ -88,8 +88,8 @@ fn a_new_agent_adopts_what_the_old_one_left() {
         place
             .until_state(goes, |state| *state == ObservedState::Stopped, SOON)
             .await;
-        assert!(agent.consoles().attach(stays).is_ok());
-        assert!(agent.consoles().attach(goes).is_err());
+        assert!(agent.consoles.attach(stays).is_ok());
+        assert!(agent.consoles.attach(goes).is_err());
         let status = place.status(stays).unwrap();
         assert_eq!(
             (status.value.process, status.value.attempt),

@@ -113,7 +113,7 @@ fn a_vm_boots_with_the_variables_beside_its_disk_and_they_are_deleted_with_it() 
         let file = place.pool().join(format!("uefi-vars.{vm}"));
         let pool = disk("root").own_volume().unwrap().pool;
         let (vars, _) = Volume::from_file_name(&pool, &format!("uefi-vars.{vm}")).unwrap();
-        let refused = agent.volumes().has_unopened_volume(&vars, vm).await.unwrap_err();
+        let refused = agent.volumes.has_unopened_volume(&vars, vm).await.unwrap_err();
         assert!(refused.to_string().contains("in use by another process"), "{refused}");
         stop(&place, vm).await;
         assert!(file.exists());
