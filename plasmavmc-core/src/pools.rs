@@ -373,14 +373,8 @@ pub fn is_vm_id_in_use(view: &ClusterView, vm: VmId) -> bool {
 /// Tells users about something that this host has failed to remove from a pool. `text` continues a sentence that
 /// begins with the host, and says what to do.
 pub fn leftover_decision(view: &ClusterView, host: HostId, text: &str, at_ms: u64) -> Decision {
-    Decision {
-        at_ms,
-        kind: LEFTOVER_DECISION_KIND.to_owned(),
-        vm: None,
-        host: Some(host),
-        text: format!("host {} {text}", view.host_name(host)),
-        evidence: Vec::new(),
-    }
+    let text = format!("host {} {text}", view.host_name(host));
+    Decision::new(at_ms, LEFTOVER_DECISION_KIND, None, Some(host), text)
 }
 
 /// Whether this host has to copy the images out of a pool before the pool is removed.

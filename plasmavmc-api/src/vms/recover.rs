@@ -95,12 +95,7 @@ fn recovery_transaction(
             let by = OperationId::from_revision(vm, view.revision);
             snapshots::edit_restore_points(view, vm, |points| snapshots::note_rollback(points, record.spec(), by))
         });
-    Ok(write.merge(rollback.unwrap_or_default()).with_decision(Decision {
-        at_ms: wall_ms(),
-        kind: "recover".to_owned(),
-        vm: Some(vm),
-        host: Some(host),
-        text: format!("moved to {from}: an operator accepted that its replica {loss}"),
-        evidence: Vec::new(),
-    }))
+    let text = format!("moved to {from}: an operator accepted that its replica {loss}");
+    let decision = Decision::new(wall_ms(), "recover", Some(vm), Some(host), text);
+    Ok(write.merge(rollback.unwrap_or_default()).with_decision(decision))
 }

@@ -173,14 +173,7 @@ impl<'a> ControlPlanner<'a> {
     }
 
     fn new_decision(&self, kind: ControlActionKind, vm: VmId, host: Option<HostId>, text: String) -> Decision {
-        Decision {
-            at_ms: self.now_ms,
-            kind: kind.as_str().to_owned(),
-            vm: Some(vm),
-            host,
-            text,
-            evidence: Vec::new(),
-        }
+        Decision::new(self.now_ms, kind.as_str(), Some(vm), host, text)
     }
 
     /// The operations that wait for this VM to start, and that this plan has not touched yet: as many as one

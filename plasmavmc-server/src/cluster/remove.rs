@@ -55,17 +55,11 @@ pub(super) async fn remove_found(place: &Member, candidate: &RemovableHost, is_d
     let mut members = raft_members(place).await?;
     check_quorum_without(place, &members, &address).await?;
     members.retain(|member| member.address == address);
-    let decision = Decision {
-        at_ms: wall_ms(),
-        kind: "remove".to_owned(),
-        vm: None,
-        host: Some(id),
-        text: match is_dead {
-            true => format!("host {} was removed: an operator declared it dead", record.name()),
-            false => format!("host {} was removed", record.name()),
-        },
-        evidence: Vec::new(),
+    let text = match is_dead {
+        true => format!("host {} was removed: an operator declared it dead", record.name()),
+        false => format!("host {} was removed", record.name()),
     };
+    let decision = Decision::new(wall_ms(), "remove", None, Some(id), text);
     let report = backend.read_view(|view| view.device_reports.get(&id).cloned());
     // Compare with the state in which the host was found dead, since that may have changed.
     let write = Transaction::new()

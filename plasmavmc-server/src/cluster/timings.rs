@@ -85,13 +85,10 @@ fn decision_for_change(before: &Timings, after: &Timings) -> Decision {
         changed("failover after", before.failover_after_ms, after.failover_after_ms),
     ];
     let changes: Vec<String> = changes.into_iter().flatten().collect();
+    let text = format!("cluster timings changed: {}", changes.join("; "));
     Decision {
-        at_ms: wall_ms(),
-        kind: DECISION_KIND.to_owned(),
-        vm: None,
-        host: None,
-        text: format!("cluster timings changed: {}", changes.join("; ")),
         evidence: vec!["requested by an operator".to_owned()],
+        ..Decision::new(wall_ms(), DECISION_KIND, None, None, text)
     }
 }
 

@@ -92,14 +92,7 @@ async fn reconcile(member: &Member, raft: &RaftMember, members: &[StoreMember]) 
 
 async fn record(member: &Member, text: String) -> Result<(), ApiError> {
     tracing::info!("{text}");
-    let decision = Decision {
-        at_ms: wall_ms(),
-        kind: voters::DECISION_KIND.to_owned(),
-        vm: None,
-        host: None,
-        text,
-        evidence: Vec::new(),
-    };
+    let decision = Decision::new(wall_ms(), voters::DECISION_KIND, None, None, text);
     commit(&*member.backend.kv, Transaction::new().with_decision(decision)).await?;
     Ok(())
 }

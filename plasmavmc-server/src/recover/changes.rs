@@ -111,16 +111,12 @@ fn recovery_decision(own: HostId, recovery: QuorumRecovery, now_ms: u64) -> Deci
     let text = "the cluster was recovered from this host's data: VMs on other hosts wait until those \
          hosts are declared dead";
     Decision {
-        at_ms: now_ms,
-        kind: "recover".to_owned(),
-        vm: None,
-        host: Some(own),
-        text: text.to_owned(),
         evidence: vec![format!(
             "generation {}: incarnations begin above {}",
             recovery.generation,
             recovery.incarnation_floor()
         )],
+        ..Decision::new(now_ms, "recover", None, Some(own), text.to_owned())
     }
 }
 

@@ -268,6 +268,20 @@ pub struct Decision {
     pub evidence: Vec<String>,
 }
 
+impl Decision {
+    /// A decision without evidence.
+    pub fn new(at_ms: u64, kind: &str, vm: Option<VmId>, host: Option<HostId>, text: String) -> Self {
+        Self {
+            at_ms,
+            kind: kind.to_owned(),
+            vm,
+            host,
+            text,
+            evidence: Vec::new(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use crate::VmName;
