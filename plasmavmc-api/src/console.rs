@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use plasmavmc_proto::api::{ConsoleInput, ConsoleOutput};
 use plasmavmc_store::peers::NodeRpcClient;
-use plasmavmc_types::{DesiredPower, HostId, VmId};
+use plasmavmc_types::{HostId, VmId};
 use prost::Message as _;
 use tonic::{Response, Status, Streaming};
 
@@ -100,18 +100,15 @@ pub fn locate_vm_cached(backend: &Backend, vm: &str, make_error: ErrorConstructo
     backend.read_view(|view| {
         let id = backend.find_vm(view, vm)?;
         let vm_view = view.vms.get(&id);
-        let should_run = vm_view
-            .and_then(|vm| vm.record.as_ref())
-            .is_some_and(|record| record.value.power() == DesiredPower::On);
+        let should_run = vm_view.is_some_and(|vm| vm.is_desired_on());
         let is_gone = vm_view
             .and_then(|vm| vm.status.as_ref())
             .is_none_or(|status| status.value.process.is_none());
         if is_gone && !should_run {
             return Err(make_error(vm, "the VM is stopped: start it first"));
         }
-        let placement = vm_view.and_then(|vm| vm.placement.as_ref());
-        let placement = placement.ok_or_else(|| make_error(vm, "the VM is not placed on a host yet"))?;
-        let host = placement.value.host;
+        let host = vm_view.and_then(|vm| vm.host());
+        let host = host.ok_or_else(|| make_error(vm, "the VM is not placed on a host yet"))?;
         Ok(VmLocation {
             vm: id,
             host,

@@ -277,11 +277,11 @@ fn private_network<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortNam
 
 /// The VLANs that the cards of a VM are connected to on this host.
 fn vlan_networks(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> {
-    let host = view.hosts.get(&me).and_then(|host| host.record.as_ref());
+    let host = view.host_record(me);
     let vlans = spec.nics.iter().filter_map(|nic| {
         let (name, bridge, own) = match &nic.network {
             NicNetwork::Named(name) => match &view.networks.get(name)?.value.kind {
-                NetworkKind::Lan(lan) => (name, lan.bridge_on_host(host?.value.name()), lan.vlan),
+                NetworkKind::Lan(lan) => (name, lan.bridge_on_host(host?.name()), lan.vlan),
                 NetworkKind::Private(_) => return None,
             },
             NicNetwork::Bridge(bridge) => (&nic.name, bridge, None),

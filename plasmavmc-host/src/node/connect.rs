@@ -152,8 +152,8 @@ async fn connect_port(local: &LocalNode, vm: VmId, vm_name: &str, port: u16) -> 
 
 /// The first address in a private network of a VM on this host. If it has none, the error says how to reach it.
 fn private_address(view: &ClusterView, host: HostId, vm: VmId) -> Result<Ipv4Addr, String> {
-    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-    let address = record.and_then(|record| record.value.spec().nics.iter().find_map(|nic| nic.address));
+    let record = view.vm_record(vm);
+    let address = record.and_then(|record| record.spec().nics.iter().find_map(|nic| nic.address));
     address.ok_or_else(|| {
         let hint = "the VM has no network card in a private network; connect directly to the address \
              assigned by your router (shown in the VM list once the guest agent responds)";

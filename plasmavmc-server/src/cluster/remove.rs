@@ -105,11 +105,7 @@ fn check_removable(
     let placed: Vec<String> = view
         .vms
         .iter()
-        .filter(|(_, vm)| {
-            vm.placement
-                .as_ref()
-                .is_some_and(|placement| placement.value.host == id)
-        })
+        .filter(|(_, vm)| vm.host() == Some(id))
         .map(|(vm, _)| view.vm_name(*vm))
         .collect();
     let state = visible::host(view, heartbeat_ages, id).state;

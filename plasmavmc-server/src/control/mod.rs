@@ -183,10 +183,7 @@ impl ControlLoop {
     /// still the leader.
     fn any_host_silent(&self) -> bool {
         self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
-            let is_open = |host: &HostId| {
-                let session = view.hosts.get(host).and_then(|known| known.session.as_ref());
-                session.is_some_and(|session| session.value.is_open())
-            };
+            let is_open = |host: &HostId| view.open_session_epoch(*host).is_some();
             let mut open = view.hosts.keys().filter(|host| is_open(host));
             let late_ms = max_commit_gap_ms(&view.timings());
             open.any(|host| heartbeat_ages.age_ms.get(host).is_none_or(|ago_ms| *ago_ms > late_ms))

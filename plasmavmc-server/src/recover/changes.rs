@@ -101,10 +101,9 @@ pub fn recovery_writes(
 
 /// What is left of a deleted VM is cleaned up as usual, so it does not count.
 fn vm_may_have_moved(vm: &VmView) -> bool {
-    let is_deleted = vm.record.as_ref().is_some_and(|record| record.value.is_deleted());
     let is_leased = vm.status.as_ref().is_some_and(|status| status.value.leased);
     let migrates = vm.migration.as_ref().is_some_and(|it| it.value.receiver.is_some());
-    (is_leased || migrates) && !is_deleted
+    (is_leased || migrates) && !vm.is_deleted()
 }
 
 fn recovery_decision(own: HostId, recovery: QuorumRecovery, now_ms: u64) -> Decision {

@@ -164,10 +164,7 @@ fn print_plan(
         };
         println!("  member {} {} at {}: {state}", member.id, member.name, member.address);
     }
-    let at = |id| {
-        let placements = view.vms.values().filter_map(|vm| vm.placement.as_ref());
-        placements.filter(|placement| placement.value.host == id).count()
-    };
+    let at = |id| view.vms.values().filter(|vm| vm.host() == Some(id)).count();
     for record in view.host_records() {
         let (name, vms) = (record.name(), at(record.id()));
         match record.id() == identity.host_id {

@@ -128,10 +128,10 @@ impl VmManager {
     }
 
     fn load_resource_usage(&mut self, vm: VmId) {
-        let size = self.deps.cache.read(|view| {
-            let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-            record.map(|record| resource_usage(record.value.spec()))
-        });
+        let size = self
+            .deps
+            .cache
+            .read(|view| Some(resource_usage(view.vm_record(vm)?.spec())));
         self.entries.entry(vm).or_default().size = size.unwrap_or_default();
     }
 

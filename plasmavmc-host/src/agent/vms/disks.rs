@@ -52,8 +52,7 @@ impl VmManager {
     pub(super) fn forget_volume(&mut self, vm: VmId, volume: &Volume) {
         let host = self.deps.host;
         let known = self.deps.cache.read(|view| {
-            let stored = view.vms.get(&vm)?;
-            stored.placement.as_ref().filter(|at| at.value.host == host)?;
+            let stored = view.vms.get(&vm).filter(|vm| vm.host() == Some(host))?;
             let status = &stored.current_status()?.value;
             Some((status.attempt, status.volumes.clone()))
         });

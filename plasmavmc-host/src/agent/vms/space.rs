@@ -28,12 +28,12 @@ impl VmManager {
     }
 
     pub(super) fn space_status(&self, view: &ClusterView, vm: VmId) -> VmSpaceStatus {
-        let Some(record) = view.vms.get(&vm).and_then(|vm| vm.record.as_ref()) else {
+        let Some(record) = view.vm_record(vm) else {
             return VmSpaceStatus::Unknown;
         };
         let entry = self.entries.get(&vm);
         let pools = self.pool_space.borrow();
-        let room = disk_space::vm_space_status(vm, record.value.spec(), &pools, entry.is_some_and(is_disk_full));
+        let room = disk_space::vm_space_status(vm, record.spec(), &pools, entry.is_some_and(is_disk_full));
         let not_before = entry.and_then(|entry| entry.resume_not_before);
         match room {
             VmSpaceStatus::Enough if not_before.is_some_and(|until| until > Instant::now()) => VmSpaceStatus::Unknown,

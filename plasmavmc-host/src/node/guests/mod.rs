@@ -33,9 +33,7 @@ use tonic::Code;
 fn find_machine(local: &LocalNode, reference: &str) -> Result<(VmId, Machine), ApiError> {
     let (vm, name) = local.backend.cache.read(|view| {
         let vm = local.backend.find_vm(view, reference)?;
-        let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-        let name = record.map_or_else(|| reference.to_owned(), |record| record.value.spec().name.to_string());
-        Ok::<_, ApiError>((vm, name))
+        Ok::<_, ApiError>((vm, view.vm_name(vm)))
     })?;
     let machine = local.consoles.machine(vm);
     let machine = machine.map_err(|error| no_connection_error(&name, &error.to_string()))?;
