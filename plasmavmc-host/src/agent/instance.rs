@@ -115,15 +115,7 @@ impl HostInstance {
         let failed = |source| io_error("write", file)(source);
         let directory = file.parent().unwrap_or(Path::new("."));
         std::fs::create_dir_all(directory).map_err(failed)?;
-        let new = file.with_extension("new");
-        let write = || -> io::Result<()> {
-            let mut open = std::fs::File::create(&new)?;
-            open.write_all(&serde_json::to_vec_pretty(self)?)?;
-            open.sync_all()?;
-            std::fs::rename(&new, file)?;
-            std::fs::File::open(directory)?.sync_all()
-        };
-        write().map_err(failed)
+        write_json(file, self).map_err(failed)
     }
 }
 
@@ -133,6 +125,16 @@ pub fn boot_id() -> Result<BootId, InstanceError> {
     let text = std::fs::read_to_string(path).map_err(io_error("read", path))?;
     let missing = || InstanceError::NoBootId { path: path.to_owned() };
     text.trim().parse().map_err(|_| missing())
+}
+
+/// Replaces a file in the server's own directory: atomically, and so that it survives a power cut.
+pub fn write_json(file: &Path, value: &impl Serialize) -> io::Result<()> {
+    let new = file.with_added_extension("new");
+    let mut open = std::fs::File::create(&new)?;
+    open.write_all(&serde_json::to_vec_pretty(value)?)?;
+    open.sync_all()?;
+    std::fs::rename(&new, file)?;
+    std::fs::File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InstanceError {

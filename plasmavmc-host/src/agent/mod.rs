@@ -45,7 +45,7 @@ mod referenced_files;
 mod shutdown;
 
 /// Wakes the receivers only if the value is new.
-fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+pub fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
 }
 

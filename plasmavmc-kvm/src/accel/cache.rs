@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::tool::resolve_program;
+
 /// A host has few machine types and CPU models; beyond this limit the oldest entry is removed.
 const MAX_ENTRIES: usize = 64;
 /// Our file is never larger than this; a larger one was written by another program.
@@ -29,7 +31,7 @@ pub struct ProbeCacheKey {
 impl ProbeCacheKey {
     /// `None` if the program cannot be found. The trial then reports the error properly.
     pub fn new(program: &Path, machine: &str, cpu: &str) -> Option<Self> {
-        let program = find_in_path(program)?;
+        let program = resolve_program(program);
         let file = std::fs::metadata(&program).ok()?;
         let changed_ns = i128::from(file.mtime()) * 1_000_000_000 + i128::from(file.mtime_nsec());
         Some(Self {
@@ -39,17 +41,6 @@ impl ProbeCacheKey {
             cpu: cpu.to_owned(),
         })
     }
-}
-
-/// Looks up a bare name in the same way as the system does when it starts the program.
-fn find_in_path(program: &Path) -> Option<PathBuf> {
-    if program.components().count() > 1 {
-        return Some(program.to_owned());
-    }
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .map(|directory| directory.join(program))
-        .find(|candidate| candidate.is_file())
 }
 
 /// Identifies this boot of this host.

@@ -3,12 +3,11 @@
 //! Must never: create a new id when the file exists but cannot be read. The id connects what runs here with what the
 //! cluster knows about it.
 
-use std::fs::File;
 use std::io;
-use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use plasmavmc_host::agent::instance::write_json;
 use plasmavmc_types::{HostId, HostName, ValidationError};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -90,7 +89,7 @@ impl HostIdentity {
             fallback_address: stored.as_ref().and_then(|stored| stored.fallback_address),
         };
         if stored.as_ref() != Some(&identity) {
-            write(&path, &identity).map_err(|source| IdentityError::Io { path, source })?;
+            write_json(&path, &identity).map_err(|source| IdentityError::Io { path, source })?;
         }
         Ok(identity)
     }
@@ -124,7 +123,7 @@ impl HostIdentity {
             return Ok(());
         }
         let path = state.join("host.json");
-        write(&path, new).map_err(|source| IdentityError::Io { path, source })
+        write_json(&path, new).map_err(|source| IdentityError::Io { path, source })
     }
 }
 
@@ -143,19 +142,6 @@ fn read(path: &Path) -> Result<Option<HostIdentity>, IdentityError> {
             path: path.to_owned(),
             reason: error.to_string(),
         })
-}
-
-/// Writes the file durably, or not at all.
-fn write(path: &Path, identity: &HostIdentity) -> io::Result<()> {
-    let temporary = path.with_extension("json.new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec_pretty(identity)?)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, path)?;
-    match path.parent() {
-        Some(directory) => File::open(directory)?.sync_all(),
-        None => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use chainfire::node::{Node, NodePhase};
+use plasmavmc_host::agent::send_if_changed;
 use plasmavmc_store::task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -79,12 +80,4 @@ async fn for_each_role_state(node: &Node, on_state: impl Fn(Option<RaftRoleState
             return;
         }
     }
-}
-
-fn send_if_changed<T: PartialEq>(known: &watch::Sender<T>, now: T) {
-    known.send_if_modified(|known| {
-        let is_new = *known != now;
-        *known = now;
-        is_new
-    });
 }

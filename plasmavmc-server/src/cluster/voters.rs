@@ -8,7 +8,7 @@ use chainfire::node::{Member as RaftMember, membership};
 use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::replicas::join_with_and;
 use plasmavmc_core::voters::{self, StoreMember};
-use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::clock::{millis, wall_ms};
 use plasmavmc_store::{Transaction, commit};
 use plasmavmc_types::Decision;
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,7 @@ impl Progress {
         let behind = membership.nodes().map(|(id, _)| *id).filter(is_behind);
         let since = |id| self.behind_since.get(&id).copied().unwrap_or_else(Instant::now);
         self.behind_since = behind.map(|id| (id, since(id))).collect();
-        let elapsed_ms = |since: &Instant| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
+        let elapsed_ms = |since: &Instant| millis(since.elapsed()).max(1);
         let members = membership.nodes().map(|(id, peer)| StoreMember {
             id: *id,
             address: peer.address.clone(),
