@@ -124,6 +124,8 @@ breaks! {
     NoStartAfterJob = "no-start-after-job", "nobody starts a VM that a job has stopped, if that job dies";
     BackupUnverified = "backup-unverified", "a backup does not verify what it reads";
     BackupOneBranch = "backup-one-branch", "after a revert, a backup skips what was changed only on the old branch";
+    MoveCopiesWrittenFile = "move-copies-written-file", "a move of disks copies the last file while QEMU still writes it";
+    MoveRemovesEarly = "move-removes-early", "a move of disks removes the old files before the last one is copied";
     WaitsForBetterCopy = "waits-for-better-copy", "a rebooted replica waits for one in sync that may not run the VM";
     NoRejoinWhenOff = "no-rejoin-when-off", "a rebooted replica of a VM that was forced off does not rejoin";
 }

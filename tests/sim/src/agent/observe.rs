@@ -181,7 +181,7 @@ impl World {
             },
             allocated: BTreeMap::new(),
         };
-        let pools = ["shared", "local"]
+        let pools = ["shared", "local", "fast"]
             .into_iter()
             .filter_map(|name| PoolName::new(name).ok());
         let pools = pools.map(|pool| (pool, short.clone())).collect();
@@ -277,6 +277,10 @@ impl World {
             return;
         };
         for (vm, seen) in &here.vms {
+            // Once they are recorded, a move of the disks may change them.
+            if let Some((entry, status)) = server.entries.get_mut(vm).zip(seen.stored.status.as_ref()) {
+                entry.volumes.take_if(|(_, volumes)| *volumes == status.value.volumes);
+            }
             if !seen.stored.involves_host(host) && server.entries.get(vm).is_some_and(SimVmEntry::is_idle) {
                 server.entries.remove(vm);
             }

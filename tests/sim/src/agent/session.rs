@@ -121,12 +121,14 @@ impl World {
         let here = &self.sites[site];
         let shared = PoolName::new("shared").into_iter().filter(|_| here.shared_pool);
         let shared: Vec<PoolName> = shared.collect();
+        let local = PoolName::new("fast").into_iter().filter(|_| self.setup.has_disk_jobs);
+        let local = local.chain(PoolName::new("local"));
         let capacity = HostCapacity {
             vcpus: 64,
             memory_mb: here.memory_mb,
         };
         let facts = HostInfo {
-            pools: shared.iter().cloned().chain(PoolName::new("local")).collect(),
+            pools: shared.iter().cloned().chain(local).collect(),
             shared_pools: shared,
             ..HostInfo::default()
         };

@@ -95,6 +95,13 @@ fn disabled_rules_of_replicas_lose_writes() {
 }
 
 #[test]
+fn disabled_rules_of_reverts_restores_backups_and_moves_have_consequences() {
+    for broken in Break::ALL.iter().filter(|it| it.affects_jobs()) {
+        assert!(detect_break(1, 400, *broken).caught, "{}", broken.word());
+    }
+}
+
+#[test]
 fn disabled_rules_of_replicas_lose_snapshots() {
     for broken in [Break::AnyCopy, Break::SnapshotKeepsSet] {
         assert!(detect_break(1, 400, broken).caught, "{}", broken.word());

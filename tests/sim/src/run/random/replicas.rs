@@ -59,7 +59,12 @@ pub(super) fn add_jobs(setup: &SimSetup, broken: Option<Break>, events: &mut Vec
         events.push((at_ms, ExternalEvent::Disks(vm, request)));
         // A user may want something else meanwhile.
         let kinds = [OperationKind::Start, OperationKind::Stop { force: true }];
-        if let Some(kind) = kinds.get(rng.index(12)) {
+        let choices = if broken == Some(Break::StartBeforeRename) {
+            1
+        } else {
+            12
+        };
+        if let Some(kind) = kinds.get(rng.index(choices)) {
             let at_ms = (at_ms + rng.below(2000)).min(HEAL_AT_MS - 1);
             events.push((at_ms, ExternalEvent::Operation(vm, *kind)));
         }

@@ -166,6 +166,16 @@ impl World {
         Some(format!("{} has rot on {}: {file:?}", self.vm_name(set.vm), site.name))
     }
 
+    /// A VM that has no replicas, as during a move of its disks, keeps only what it has flushed.
+    pub(super) fn forget_unflushed_writes(&mut self, site: usize) {
+        for (vm, ledger) in &mut self.checker.ledgers {
+            let stored = self.store.latest_view().vms.get(vm);
+            if stored.is_some_and(|it| it.replicas.is_none() && it.host() == Some(self.sites[site].host)) {
+                ledger.acknowledged = [0; BLOCKS_PER_VM];
+            }
+        }
+    }
+
     fn is_qemu_superseded(&mut self, site: usize, vm: VmId) -> bool {
         self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation) < self.write_ledger_mut(vm).incarnation
     }
@@ -403,7 +413,8 @@ impl World {
         let remaining = known.set_members_except(host).filter(|(other, _)| {
             self.sites[self.site_index(*other)].powered || self.checker.heartbeats.get(other).copied() >= since_ms
         });
-        if remaining.count() < spec.replicas as usize {
+        let is_moving = known.view.vms[&known.vm].is_switching_pools();
+        if remaining.count() < if is_moving { 1 } else { spec.replicas as usize } {
             self.report_disk_violation(
                 "enough replicas",
                 site,
@@ -450,8 +461,14 @@ impl World {
             .min(spec.replicas as usize);
         let is_intact =
             |host: &HostId| known.is_in_sync(*host) && self.sites[self.site_index(*host)].storage.can_open(vm);
+        // Beside a damaged primary, any of them may be the only intact one.
+        let most = if known.is_damaged(site.host) {
+            usize::MAX
+        } else {
+            spec.replicas as usize
+        };
         let is_complete = spec.is_replicated()
-            && (possible..=spec.replicas as usize).contains(&replicas.len())
+            && (possible..=most).contains(&replicas.len())
             && replicas.keys().all(is_intact)
             && known.handover().is_none();
         let is_settled = match site.live_qemu(vm).map(|qemu| qemu.run) {

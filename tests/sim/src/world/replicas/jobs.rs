@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::operations::replace::{Replacement, pending_rename};
+use plasmavmc_core::disks::{self, Completion};
+use plasmavmc_core::operations::replace::Replacement;
 use plasmavmc_core::operations::{self, OperationResult, TakeoverAction};
 use plasmavmc_core::snapshots;
 use plasmavmc_core::stored::Entry;
@@ -17,6 +18,7 @@ use plasmavmc_types::{
 
 use super::backup::BackupPhase;
 use super::keeper::{KeeperStep, PendingCommit};
+use super::moving::MoveJob;
 use super::replace::Replacing;
 use crate::store::{TxnAuthor, TxnOutcome};
 use crate::world::World;
@@ -61,6 +63,7 @@ pub(super) enum Phase {
     Stage,
     Replace(Replacing),
     BackUp(BackupPhase),
+    Move(MoveJob),
     Finish(OperationResult),
 }
 
@@ -83,6 +86,7 @@ pub(super) struct Jobs {
     running: BTreeMap<OperationId, Job>,
     /// Of the work that jobs have left.
     left_commit: Option<PendingCommit>,
+    has_tried_removal: bool,
 }
 
 impl Jobs {
@@ -105,7 +109,7 @@ pub(super) fn disk_error() -> OperationError {
 pub(super) fn has_work(view: &ClusterView, vm: VmId, host: HostId) -> bool {
     let points = view.vms.get(&vm).and_then(|vm| vm.restore_points.as_ref());
     points.is_some_and(|points| points.value.stopped_by.is_some())
-        || pending_rename(view, vm, host).is_some()
+        || !disks::completions(view, vm, host, false).is_empty()
         || snapshots::disk_jobs(view, vm).any(|(job, _)| job.host() == Some(host))
 }
 
@@ -129,7 +133,14 @@ impl World {
                 target,
                 is_live: false,
             },
-            DiskRequest::Move => return None,
+            DiskRequest::Move => {
+                let pools = view.vm_record(vm)?.spec().own_pools();
+                let mut others = ["local", "fast"].into_iter().filter_map(|name| name.parse().ok());
+                DiskTask::Move {
+                    disks: Vec::new(),
+                    pool: others.find(|pool| !pools.contains(pool))?,
+                }
+            }
         };
         let (known, id) = (view.vms.get(&vm)?, crate::ids::job(self.store.next_id()));
         let name = known.name()?.clone();
@@ -174,7 +185,7 @@ impl KeeperStep<'_> {
         });
         jobs.left_commit.take_if(|commit| self.commit_outcome(commit).is_some());
         if jobs.left_commit.is_none()
-            && let Some(change) = self.finish_left_work()
+            && let Some(change) = self.finish_left_work(&mut jobs.has_tried_removal)
         {
             jobs.left_commit = Some(self.begin_commit(change, TxnAuthor::Job(self.site)));
             has_worked = true;
@@ -185,11 +196,14 @@ impl KeeperStep<'_> {
     }
 
     /// What the owner and the scheduler do for jobs that have ended or have lost their server.
-    fn finish_left_work(&mut self) -> Option<Transaction> {
-        if pending_rename(self.view, self.vm, self.host).is_some()
-            && let Some(renamed) = self.rename_staged_files()
-        {
-            return Some(renamed);
+    fn finish_left_work(&mut self, has_tried_removal: &mut bool) -> Option<Transaction> {
+        let change = match disks::completions(self.view, self.vm, self.host, false).pop() {
+            Some(Completion::Move) => self.complete_move(has_tried_removal),
+            Some(_) => self.rename_staged_files(),
+            None => None,
+        };
+        if change.is_some() {
+            return change;
         }
         self.view.vms.get(&self.vm)?.restore_points.as_ref()?.value.stopped_by?;
         let mut abandoned = Replacement::abandoned(self.view, self.host).into_iter();
@@ -249,6 +263,8 @@ impl KeeperStep<'_> {
                 Ok(Progress::Commit(change, first))
             }
             Phase::BackUp(phase) => self.step_backup(id, phase),
+            Phase::Move(job) => self.step_move(id, job),
+            _ if matches!(work, DiskTask::Move { .. }) => self.begin_move(),
             _ => self.stage_files(id, work),
         }
     }

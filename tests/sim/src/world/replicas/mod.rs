@@ -20,6 +20,7 @@ mod io;
 mod jobs;
 mod keeper;
 mod layers;
+mod moving;
 mod owner;
 mod primary;
 mod replace;

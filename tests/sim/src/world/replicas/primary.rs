@@ -185,6 +185,10 @@ impl KeeperStep<'_> {
     }
 
     fn run_next_action(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
+        // It has the lock of the disks, so it must not wait.
+        if primary.resync.is_some_and(|it| it.join.phase == ResyncPhase::Prepared) && !self.can_pause_guest(qemu) {
+            self.abort_resync(primary);
+        }
         let observed = self.observe_qemu(primary, known, qemu);
         primary
             .backoff_until_ms

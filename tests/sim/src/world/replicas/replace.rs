@@ -8,6 +8,7 @@ use plasmavmc_types::{DiskTask, OperationError, OperationId, ReplicaState};
 
 use super::jobs::{Phase, Progress, disk_error};
 use super::keeper::KeeperStep;
+use super::moving::MovedFiles;
 use super::storage::ReplicaFile;
 use crate::breaks::Break;
 use crate::ids;
@@ -21,6 +22,7 @@ pub(super) enum SideFiles {
     Overlay(String),
     Staged(ReplicaFile),
     Replaced(ReplicaFile),
+    Moved(MovedFiles),
 }
 
 #[derive(Debug, Clone)]
@@ -142,10 +144,15 @@ impl KeeperStep<'_> {
     /// Returns the commit that follows, unless it has to be tried again.
     pub fn rename_staged_files(&mut self) -> Option<Transaction> {
         let (vm, job) = (self.vm, pending_rename(self.view, self.vm, self.host)?);
-        self.can_lock_files().then(|| self.access_disk().ok())??;
+        let is_slow = !self.world.healed && self.world.setup.delays.random && self.world.side_rng.percent_chance(80);
+        (self.can_lock_files() && !is_slow).then(|| self.access_disk().ok())??;
+        // A QEMU keeps the files that it has open.
+        let is_open = self.world.sites[self.site].live_qemu(vm).is_some();
         let trusted = TrustedSeals::for_vm(self.view, vm);
         let storage = &mut self.world.sites[self.site].storage;
-        if let (Some(side), Some(file)) = (storage.side_files.get_mut(&(vm, job)), storage.files.get_mut(&vm)) {
+        if let (Some(side), Some(file)) = (storage.side_files.get_mut(&(vm, job)), storage.files.get_mut(&vm))
+            && !is_open
+        {
             let old = file.clone();
             match side {
                 SideFiles::Overlay(tag) => {
@@ -154,9 +161,9 @@ impl KeeperStep<'_> {
                     file.switch_to(tag.clone());
                 }
                 SideFiles::Staged(staged) => file.replace_by(staged.clone()),
-                SideFiles::Replaced(_) => {}
+                SideFiles::Replaced(_) | SideFiles::Moved(_) => {}
             }
-            if !matches!(side, SideFiles::Replaced(_)) {
+            if matches!(side, SideFiles::Overlay(_) | SideFiles::Staged(_)) {
                 *side = SideFiles::Replaced(old);
             }
             file.layers.remove_unused(&trusted);
@@ -171,6 +178,7 @@ impl KeeperStep<'_> {
             let is_needed = |job| {
                 snapshots::disk_jobs(view, vm).any(|(it, _)| it.id == job)
                     || points.replacing == Some(job)
+                    || points.disk_move.as_ref().is_some_and(|it| it.job == job)
                     || points.replaced.as_ref().is_some_and(|it| it.job == job)
             };
             let side_files = &mut self.world.sites[self.site].storage.side_files;

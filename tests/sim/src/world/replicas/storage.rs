@@ -244,6 +244,7 @@ impl World {
         if !self.has_break(Break::Reconnect) {
             self.sites[site].storage.exports.clear();
         }
+        self.forget_unflushed_writes(site);
         for file in self.sites[site].storage.files.values_mut() {
             for block in (0..BLOCKS_PER_VM).filter(|_| self.rng.percent_chance(25)) {
                 file.durable[block] = file.cached[block];

@@ -78,7 +78,8 @@ impl KeeperStep<'_> {
                 .iter()
                 .any(|it| file.layers.tree.find(&trusted, *it).is_none())
         });
-        if lacks_one && self.world.counts.accepted_losses == 0 {
+        let is_replacing = snapshots::restore_points(self.view, self.vm).replacing.is_some();
+        if lacks_one && !is_replacing && self.world.counts.accepted_losses == 0 {
             self.world
                 .report_disk_violation("snapshots in sync", self.site, self.vm, "a snapshot is missing");
         }
