@@ -1,5 +1,6 @@
 //! What a server that dies in the middle of a seal or a merge leaves, and how the next one goes on.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -164,6 +165,35 @@ async fn a_layer_without_its_reference_counts_or_its_header_is_damaged() {
         layers::read_chain(&volume).unwrap_err().kind(),
         std::io::ErrorKind::InvalidData
     );
+}
+
+#[tokio::test]
+async fn a_cluster_that_lies_in_two_layers_is_repaired_in_both() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disk, volume, placed) = sealed_disk(directory.path(), [&["write -P 1 0 64k"], &["write 1M 1M"]]).await;
+    let qemu_img = QemuImg::find(None).await.unwrap();
+    let sealed = layers::read_chain(&volume).unwrap().split_off(1);
+    fs::remove_file(&volume).unwrap();
+    qemu_img
+        .create_sector_overlay(&volume, &sealed[0].path, 64 << 20)
+        .await
+        .unwrap();
+    io(&sealed[1].path, &["write -P 9 8k 512"]);
+    io(&volume, &["write -P 9 0 4k"]);
+
+    let intact = BTreeMap::from([(0, [vec![2; 4 << 10], vec![1; 60 << 10]].concat())]);
+    let (tools, chain) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap());
+    for depth in 0..chain.len() {
+        let clusters = BTreeSet::from([0]);
+        let plan = tools
+            .plan_repair(&disk, &placed, &chain[..=depth], &clusters, &intact)
+            .await;
+        if let Some(plan) = plan.unwrap() {
+            plan.write().await.unwrap();
+        }
+    }
+    io(&volume, &["read -P 2 0 4k", "read -P 1 4k 60k"]);
+    io(&sealed[1].path, &["read -P 1 0 64k"]);
 }
 
 #[tokio::test]

@@ -5,12 +5,12 @@
 //!
 //! Must never: replace a checksum by reading its data again; write data that does not match its checksum.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -314,7 +314,6 @@ impl Expected {
 pub struct SealedLayer {
     tools: DiskTools,
     export: LocalExport,
-    path: PathBuf,
     /// The layer without those below it.
     alone: (Disk, VmResources),
 }
@@ -338,6 +337,21 @@ impl Recording {
 /// Offsets in a file, and their data.
 #[derive(Debug)]
 pub struct RepairPlan(PathBuf, Vec<(u64, Vec<u8>)>);
+
+impl RepairPlan {
+    /// QEMU may have the file open: it caches no data.
+    pub async fn write(self) -> Result<(), ReplicaError> {
+        let path = self.0.clone();
+        let written = blocking_io(move || {
+            let file = pool_fs::open_with(&self.0, rustix::fs::OFlags::WRONLY, 0)?;
+            for (offset, data) in &self.1 {
+                file.write_all_at(data, *offset)?;
+            }
+            file.sync_data()
+        });
+        written.await.map_err(ReplicaError::io("repair", &path))
+    }
+}
 
 /// The result of one step of a verification.
 #[derive(Debug)]
@@ -364,7 +378,6 @@ impl SealedLayer {
             tools,
             export: export_locally(&disk, &placed.with_image_files(&disk.location, &path, chain), false).await?,
             alone: without_backing(&disk, placed, &chain[..1]),
-            path,
         })
     }
 
@@ -500,53 +513,43 @@ impl SealedLayer {
             damaged,
         }))
     }
-
-    /// Finds the places of intact data in the layer's file. The caller keeps merges away until the repair has ended.
-    pub async fn plan_repair(&self, data: &BTreeMap<u64, Vec<u8>>) -> Result<RepairPlan, ReplicaError> {
-        // Damaged metadata may point to the place of other data.
-        if data.is_empty() || !has_consistent_metadata(&self.tools, &self.alone).await? {
-            return Ok(RepairPlan(self.path.clone(), Vec::new()));
-        }
-        let mut writes = Vec::new();
-        self.tools
-            .map(&self.alone.0, &self.alone.1, |extent| {
-                let Some(offset) = extent.offset.filter(|_| extent.present && !extent.zero) else {
-                    return;
-                };
-                let end = extent.start + extent.length;
-                for (cluster, data) in data.range(extent.start / CLUSTER_BYTES..end.div_ceil(CLUSTER_BYTES)) {
-                    let base = cluster * CLUSTER_BYTES;
-                    let start = base.max(extent.start);
-                    let part = data.get((start - base) as usize..data.len().min((end - base) as usize));
-                    writes.extend(part.map(|part| (offset + start - extent.start, part.to_vec())));
-                }
-            })
-            .await?;
-        Ok(RepairPlan(self.path.clone(), writes))
-    }
-
-    /// Returns how many of the clusters are intact afterwards. QEMU may have the file open: it caches no data.
-    pub async fn repair(&mut self, damaged: &Checksums, plans: Vec<RepairPlan>) -> Result<u64, ReplicaError> {
-        blocking_io(move || {
-            plans
-                .iter()
-                .try_for_each(|RepairPlan(path, writes)| overwrite(path, writes))
-        })
-        .await
-        .map_err(ReplicaError::io("repair", &self.path))?;
-        let mut repaired = 0;
-        for (cluster, expected) in damaged {
-            repaired += u64::from(
-                self.read_intact(*cluster, *expected)
-                    .await
-                    .is_ok_and(|data| data.is_some()),
-            );
-        }
-        Ok(repaired)
-    }
 }
 
 impl DiskTools {
+    /// Finds the parts of these clusters that the first layer of a chain reads from the last one. `None`: there are
+    /// none. The caller keeps merges away until the repair has ended.
+    pub async fn plan_repair(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        chain: &[VolumeLayer],
+        clusters: &BTreeSet<u64>,
+        intact: &BTreeMap<u64, Vec<u8>>,
+    ) -> Result<Option<RepairPlan>, ReplicaError> {
+        let Some(last) = chain.last().filter(|_| !clusters.is_empty()) else {
+            return Ok(None);
+        };
+        let ((chain_disk, chain_files), mut writes) = (without_backing(disk, placed, chain), Vec::new());
+        self.map(&chain_disk, &chain_files, |extent| {
+            let is_in_last = extent.depth + 1 == chain.len() && extent.present && !extent.zero;
+            let Some(offset) = extent.offset.filter(|_| is_in_last) else {
+                return;
+            };
+            let end = extent.start + extent.length;
+            let touched = intact.range(extent.start / CLUSTER_BYTES..end.div_ceil(CLUSTER_BYTES));
+            for (cluster, data) in touched.filter(|(cluster, _)| clusters.contains(*cluster)) {
+                let base = cluster * CLUSTER_BYTES;
+                let start = base.max(extent.start);
+                let part = data.get((start - base) as usize..data.len().min((end - base) as usize));
+                writes.extend(part.map(|part| (offset + start - extent.start, part.to_vec())));
+            }
+        })
+        .await?;
+        // Damaged metadata may point to the place of other data.
+        let can_write = !writes.is_empty() && self.check_layer(disk, placed, last.clone()).await?;
+        Ok(can_write.then(|| RepairPlan(last.path.clone(), writes)))
+    }
+
     /// Stands in for the table of a layer that has none.
     pub async fn clusters_of(
         &self,
@@ -575,40 +578,26 @@ impl DiskTools {
         placed: &VmResources,
         layer: VolumeLayer,
     ) -> Result<bool, ReplicaError> {
-        has_consistent_metadata(self, &without_backing(disk, placed, &[layer])).await
+        const ONLY_LEAKS: i32 = 3;
+        let (disk, placed) = &without_backing(disk, placed, &[layer]);
+        let verified = VerifiedDisk::verify(disk, placed).await?;
+        let (path, _) = placed.resolve_image("disk", &disk.location)?;
+        let tool = self.qemu_img.tool().files(verified.files()?, Access::Read);
+        let name = verified.qemu_img_name()?;
+        let status = async {
+            let mut command = tool.command().await?;
+            command
+                .args(["check", "--force-share", &name])
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            let status = tokio::time::timeout(CHECK_TIMEOUT, command.launch().await?.wait()).await??;
+            // A program that was killed has found nothing.
+            status.code().ok_or_else(|| io::Error::other(status.to_string()))
+        };
+        let code = status.await.map_err(ReplicaError::io("check", path))?;
+        Ok(matches!(code, 0 | ONLY_LEAKS))
     }
-}
-
-async fn has_consistent_metadata(
-    tools: &DiskTools,
-    (disk, placed): &(Disk, VmResources),
-) -> Result<bool, ReplicaError> {
-    const ONLY_LEAKS: i32 = 3;
-    let verified = VerifiedDisk::verify(disk, placed).await?;
-    let (path, _) = placed.resolve_image("disk", &disk.location)?;
-    let tool = tools.qemu_img.tool().files(verified.files()?, Access::Read);
-    let name = verified.qemu_img_name()?;
-    let status = async {
-        let mut command = tool.command().await?;
-        command
-            .args(["check", "--force-share", &name])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let status = tokio::time::timeout(CHECK_TIMEOUT, command.launch().await?.wait()).await??;
-        // A program that was killed has found nothing.
-        status.code().ok_or_else(|| io::Error::other(status.to_string()))
-    };
-    let code = status.await.map_err(ReplicaError::io("check", path))?;
-    Ok(matches!(code, 0 | ONLY_LEAKS))
-}
-
-fn overwrite(path: &Path, writes: &[(u64, Vec<u8>)]) -> io::Result<()> {
-    let file = pool_fs::open_with(path, rustix::fs::OFlags::WRONLY, 0)?;
-    writes
-        .iter()
-        .try_for_each(|(offset, data)| file.write_all_at(data, *offset))?;
-    file.sync_data()
 }
 
 #[cfg(test)]

@@ -28,6 +28,8 @@ const WINDOW_RANGES: usize = 1 << 20;
 pub struct Extent {
     pub start: u64,
     pub length: u64,
+    /// How many layers lie above the one that it is read from.
+    pub depth: usize,
     /// Whether a layer has it, as data or as zeros.
     pub present: bool,
     pub zero: bool,
@@ -218,7 +220,8 @@ mod tests {
     #[tokio::test]
     async fn nobody_walks_over_an_extent_beyond_the_disk() {
         let line = |start: u64, length: u64| {
-            format!("{{ \"start\": {start}, \"length\": {length}, \"present\": true, \"zero\": false}},\n")
+            let rest = r#""depth": 0, "present": true, "zero": false"#;
+            format!("{{ \"start\": {start}, \"length\": {length}, {rest}}},\n")
         };
         for (length, expected) in [(512, Some(1024)), (513, None), (u64::MAX, None)] {
             let map = format!("[{}{}", line(0, 512), line(512, length));

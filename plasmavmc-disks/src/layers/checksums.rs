@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 use super::pacer::Pacer;
 use super::peer::{invalid_message, parse_id};
 use super::{DiskManager, DisksError, VmPaths, is_in_snapshot, layer_tag, layered_disks};
-use crate::content::checksums::{ChecksumTable, Expected, RepairPlan, SealedLayer, Source, checksum};
+use crate::content::checksums::{ChecksumTable, Expected, RepairPlan, SealedLayer, Source};
 
 const TABLE_INFIX: &str = ".checksums-";
 const SUSPECTS_INFIX: &str = ".suspects-";
@@ -282,14 +282,32 @@ impl<'a> SealedLayers<'a> {
         Ok(true)
     }
 
+    /// Those of these sorted clusters that match their entries in the table of a layer, and those that do not.
+    async fn check_clusters(&self, tag: &str, clusters: &[u64]) -> Result<[BTreeSet<u64>; 2], DisksError> {
+        let entries = self.table(tag).entries(clusters.to_vec()).await?;
+        let (mut intact, mut damaged) = (BTreeSet::new(), BTreeSet::new());
+        if !entries.is_empty() {
+            let mut layer = self.open(tag).await?;
+            for (cluster, entry) in entries {
+                match entry == DISCARDED || layer.read_intact(cluster, entry).await?.is_some() {
+                    true => intact.insert(cluster),
+                    false => damaged.insert(cluster),
+                };
+            }
+            layer.close().await;
+        }
+        Ok([intact, damaged])
+    }
+
     /// A repair removes the evidence that a comparison needs, so this first notes it for the layers above.
+    ///
+    /// A layer may read a cluster from those below: after an interrupted merge, or if it allocates single sectors.
     pub(super) async fn plan_repair(
         &self,
         tag: &str,
         damaged: &Checksums,
-        mut data: BTreeMap<u64, Vec<u8>>,
-    ) -> Result<(SealedLayer, Vec<RepairPlan>), DisksError> {
-        data.retain(|cluster, data| damaged.get(cluster) == Some(&checksum(data)));
+        data: BTreeMap<u64, Vec<u8>>,
+    ) -> Result<Vec<RepairPlan>, DisksError> {
         let active = self.chain(ACTIVE).await?;
         let index = active.iter().position(|layer| layer_tag(layer) == tag).unwrap_or(0);
         for above in &active[..index] {
@@ -298,18 +316,36 @@ impl<'a> SealedLayers<'a> {
                 .run_io(move |table| table.write_durably(&entries))
                 .await?;
         }
-        let layer = self.open(tag).await?;
-        let mut plans = vec![layer.plan_repair(&data).await?];
-        // After an interrupted merge, this layer has the entries of data that is still in the one below.
-        for below in self.chain(tag).await?.iter().skip(1).map(layer_tag) {
-            if !self.table(below).run_io(ChecksumTable::is_empty).await? {
-                break;
+        let (chain, fetched) = (self.chain(tag).await?, Vec::from_iter(data.keys().copied()));
+        let (tools, mut plans) = (self.disks.disk_tools(), Vec::new());
+        let mut clusters = BTreeSet::from_iter(fetched.clone());
+        for (depth, layer) in chain.iter().enumerate() {
+            // Intact older data shows through a layer that has lost its metadata, and must stay. A merge leaves an
+            // empty table, and then that of the layer above decides.
+            if depth > 0 && !self.table(layer_tag(layer)).run_io(ChecksumTable::is_empty).await? {
+                let [_, damaged_here] = self.check_clusters(layer_tag(layer), &fetched).await?;
+                clusters = damaged_here;
             }
-            let below = self.open(below).await?;
-            plans.push(below.plan_repair(&data).await?);
-            below.close().await;
+            let plan = tools.plan_repair(self.disk, &self.paths.0, &chain[..=depth], &clusters, &data);
+            plans.extend(plan.await?);
         }
-        Ok((layer, plans))
+        Ok(plans)
+    }
+
+    /// Returns the clusters that are still damaged.
+    pub(super) async fn repair(
+        &self,
+        tag: &str,
+        damaged: &Checksums,
+        plans: Vec<RepairPlan>,
+    ) -> Result<Vec<u64>, DisksError> {
+        for plan in plans {
+            plan.write().await?;
+        }
+        let mut clusters = Vec::from_iter(damaged.keys().copied());
+        let [intact, _] = self.check_clusters(tag, &clusters).await?;
+        clusters.retain(|cluster| !intact.contains(cluster));
+        Ok(clusters)
     }
 
     /// The tables of these adjacent layers, newest first. A merge may be moving them meanwhile.
@@ -345,17 +381,9 @@ impl<'a> SealedLayers<'a> {
     pub async fn confirm_damage(&self, chain: &[VolumeLayer], mut damaged: Checksums) -> Result<Checksums, DisksError> {
         let mut unconfirmed = Vec::from_iter(damaged.keys().copied());
         for tag in chain.iter().map(layer_tag) {
-            let own = self.table(tag).entries(unconfirmed.clone()).await?;
-            if !own.is_empty() {
-                let mut layer = self.open(tag).await?;
-                for (cluster, entry) in &own {
-                    if layer.read_intact(*cluster, *entry).await?.is_some() {
-                        damaged.remove(cluster);
-                    }
-                }
-                layer.close().await;
-                unconfirmed.retain(|cluster| !own.contains_key(cluster));
-            }
+            let [intact, confirmed] = self.check_clusters(tag, &unconfirmed).await?;
+            damaged.retain(|cluster, _| !intact.contains(cluster));
+            unconfirmed.retain(|cluster| !intact.contains(cluster) && !confirmed.contains(cluster));
         }
         Ok(damaged)
     }
@@ -387,14 +415,9 @@ impl<'a> SealedLayers<'a> {
         let mut suspects = BTreeSet::new();
         for (depth, layer) in chain.iter().enumerate() {
             suspects.extend(self.suspects_of(layer).entries(clusters.to_vec()).await?.into_keys());
-            let mut recorded = self.table(layer_tag(layer)).entries(clusters.to_vec()).await?;
-            recorded.retain(|_, entry| depth > 0 && *entry != DISCARDED);
-            if !recorded.is_empty() {
-                let mut below = self.open(layer_tag(layer)).await?;
-                for (cluster, entry) in recorded {
-                    suspects.extend(below.read_intact(cluster, entry).await?.is_none().then_some(cluster));
-                }
-                below.close().await;
+            if depth > 0 {
+                let [_, damaged] = self.check_clusters(layer_tag(layer), clusters).await?;
+                suspects.extend(damaged);
             }
         }
         Ok(suspects)

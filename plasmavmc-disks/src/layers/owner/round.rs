@@ -427,14 +427,14 @@ impl<'a> Round<'a> {
             return Ok(Outcome::Interrupted);
         }
         let sealed = self.sealed(&layer.disk).await?;
-        let Some((mut open, plans)) = self
+        let Some(plans) = self
             .unless_needed(sealed.plan_repair(&layer.tag, damaged, fetched.clusters))
             .await?
         else {
             return Ok(Outcome::Interrupted);
         };
-        let clusters = open.repair(damaged, plans).await?;
-        open.close().await;
+        let left = sealed.repair(&layer.tag, damaged, plans).await?;
+        let clusters = (damaged.len() - left.len()) as u64;
         tracing::warn!(vm = %self.vm, ?layer, damaged = damaged.len(), repaired = clusters, "a layer is damaged");
         Ok(Outcome::Repaired {
             clusters,
