@@ -25,8 +25,8 @@ use plasmavmc_types::{DiskTask, HostId, OperationId, ScrubReport, ShortName, VmI
 use crate::disk_space::FilesystemSpace;
 use crate::operations::replace::pending_rename;
 use crate::replicas::ReplicaSet;
-use crate::snapshots::seals::{SealPurpose, WriteLoad};
-use crate::snapshots::tree::LayerTree;
+use crate::snapshots::seals::{SealPurpose, TrustedSeals, WriteLoad};
+use crate::snapshots::tree::{ACTIVE, LayerTree};
 use crate::snapshots::{self, VmDisks};
 use crate::view::ClusterView;
 use crate::vms::visible::is_confirmed_stopped;
@@ -196,8 +196,9 @@ pub enum Action {
     ReleasePins,
     /// Verify a layer for some time, from this cluster on. At 0, its metadata is checked first.
     Verify(LayerName, u64, Urgency),
-    /// Fetch the clusters with these checksums from another host, and write them into the layer.
-    Repair(LayerName, Checksums),
+    /// Fetch the clusters with these checksums from another host, and write them into the layer. A cluster is
+    /// *obsolete* if it stays damaged, and a layer with one of these tags has it too.
+    Repair(LayerName, Checksums, Vec<String>),
     /// Check that no layer of the disks or of their snapshots is lost.
     CheckFiles,
     /// Store the progress of a scrub, or its result.
@@ -249,6 +250,7 @@ pub enum Outcome {
     },
     Repaired {
         clusters: u64,
+        obsolete: u64,
         /// Whether every host with a replica has answered.
         has_asked_all: bool,
     },
@@ -370,6 +372,21 @@ impl Owner {
 }
 
 impl DiskFiles {
+    /// The sealed layers above a layer, as long as nothing reads it but through all of them.
+    fn successors<'a>(&'a self, mut tag: &'a str, trusted: &TrustedSeals) -> Vec<&'a str> {
+        let (branch_points, mut found) = (self.tree.branch_points(), Vec::new());
+        while !trusted.tags.contains_key(tag)
+            && !branch_points.contains(tag)
+            && self.layers.get(tag).is_some_and(|it| !it.has_other_link)
+            && let Some((above, _)) = self.tree.0.iter().find(|(_, below)| below.as_deref() == Some(tag))
+            && above != ACTIVE
+        {
+            tag = above.as_str();
+            found.push(tag);
+        }
+        found
+    }
+
     fn name_of(&self, tag: &str) -> LayerName {
         LayerName {
             disk: self.name.clone(),

@@ -44,30 +44,35 @@ struct Scrub {
     at: Option<(LayerName, u64)>,
     is_comparing: bool,
     has_progress: bool,
+    /// Obsolete damage. It counts after all if a comparison is not possible.
+    obsolete_bytes: u64,
     failures: u32,
     /// It has ended, possibly with a failure.
     end: Option<Option<Failure>>,
 }
 
 impl Scrubber {
-    fn record_repair(&mut self, outcome: &Outcome, is_scrubbing: bool) {
-        let (clusters, has_asked_all) = match *outcome {
+    fn record_repair(&mut self, outcome: &Outcome, scrub: Option<&mut Scrub>) {
+        let (clusters, obsolete, has_asked_all) = match *outcome {
             Outcome::Repaired {
                 clusters,
+                obsolete,
                 has_asked_all,
-            } => (clusters, has_asked_all),
+            } => (clusters, obsolete, has_asked_all),
             Outcome::Failed(_) => {
                 self.has_repair_failed = true;
-                (0, true)
+                (0, 0, true)
             }
             _ => return,
         };
         let damaged = self.repair.take().map_or(0, |(_, damaged)| damaged.len() as u64);
         self.found.repaired_bytes += clusters * CLUSTER_BYTES;
         // A scrub that begins later finds the others again.
-        if is_scrubbing && damaged > clusters {
-            self.found.damaged_bytes += (damaged - clusters) * CLUSTER_BYTES;
-            self.found.is_outdated |= !has_asked_all;
+        if let Some(scrub) = scrub {
+            let left = damaged.saturating_sub(clusters + obsolete);
+            scrub.obsolete_bytes += obsolete * CLUSTER_BYTES;
+            self.found.damaged_bytes += left * CLUSTER_BYTES;
+            self.found.is_outdated |= left > 0 && !has_asked_all;
         }
     }
 
@@ -96,11 +101,25 @@ impl Scrubber {
         }
     }
 
-    pub fn next_repair(&mut self, files: &[DiskFiles]) -> Option<Action> {
+    /// Other hosts may have merged a cluster away that the guest has overwritten. Its damage does not count if the
+    /// newer version is compared with theirs: that shows whether it was copied up.
+    pub fn next_repair(
+        &mut self,
+        input: &OwnerInput<'_>,
+        files: &[DiskFiles],
+        trusted: &TrustedSeals,
+    ) -> Option<Action> {
         self.repair
             .take_if(|(layer, _)| files.iter().flat_map(DiskFiles::sealed).all(|(name, _)| name != *layer));
         let (layer, damaged) = self.repair.clone()?;
-        Some(Action::Repair(layer, damaged))
+        let disk = files.iter().find(|disk| disk.name == layer.disk)?;
+        let mut newer = disk.successors(&layer.tag, trusted);
+        newer.retain(|tag| {
+            let table = disk.layers.get(*tag).and_then(|it| it.table);
+            table.is_some_and(|it| it.is_compared || trusted.tags.contains_key(*tag) && !input.peers().is_empty())
+        });
+        let newer = newer.into_iter().map(str::to_owned).collect();
+        Some(Action::Repair(layer, damaged, newer))
     }
 
     pub fn is_comparing(&self, layer: &LayerName) -> bool {
@@ -249,12 +268,14 @@ impl Owner {
                 pause_ms = next_cluster.filter(|_| damaged.is_empty()).map(|_| 0);
                 state.add_damage(layer, damaged);
             }
-            (Action::Repair(..), outcome) => state.record_repair(&outcome, is_running),
+            (Action::Repair(..), outcome) => state.record_repair(&outcome, is_running.then_some(current)),
             (Action::Compare(layer, ..), outcome @ (Outcome::Compared(_) | Outcome::Failed(_))) => {
                 current.compared.extend(at.map(|(_, id)| id));
                 if let Outcome::Compared(Comparison::Done { damaged, undecided }) = outcome {
                     state.found.differing_bytes += undecided * CLUSTER_BYTES;
                     state.add_damage(layer, damaged);
+                } else {
+                    state.found.damaged_bytes += std::mem::take(&mut current.obsolete_bytes);
                 }
             }
             (Action::CheckFiles, Outcome::Done) => current.end = Some(None),

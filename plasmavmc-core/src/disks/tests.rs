@@ -1,21 +1,25 @@
 //! What the simulator does not reach: operations that read, long work, and schedules.
 
-use plasmavmc_types::{OperationState, RestorePoints};
+use plasmavmc_types::{OperationState, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, RestorePoints};
 
-use super::compare::{LOST, Verdict, Version, judge};
+use super::compare::{Comparison, LOST, Verdict, Version, judge};
 use super::*;
-use crate::samples::{Cluster, host_id, vm_id};
-use crate::snapshots::tests::{change, name, with_disk, with_work};
-use crate::snapshots::tree::ACTIVE;
+use crate::samples::{Cluster, host_id, operation_id, vm_id};
+use crate::snapshots::tests::{change, name, snapshot, with_disk, with_work};
+use crate::stored::Entry;
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Two sealed layers that nobody keeps.
 fn files(upper_mb: u64, has_tables: bool) -> Vec<DiskFiles> {
+    files_with_tags(["upper", "lower"], upper_mb, has_tables)
+}
+
+fn files_with_tags([upper, lower]: [&str; 2], upper_mb: u64, has_tables: bool) -> Vec<DiskFiles> {
     let chain = [
-        (ACTIVE, Some("upper"), 0),
-        ("upper", Some("lower"), upper_mb),
-        ("lower", None, 900),
+        (ACTIVE, Some(upper), 0),
+        (upper, Some(lower), upper_mb),
+        (lower, None, 900),
     ];
     let layer = |id, used_mb: u64| LayerFile {
         used_bytes: used_mb << 20,
@@ -37,7 +41,7 @@ fn files(upper_mb: u64, has_tables: bool) -> Vec<DiskFiles> {
     }]
 }
 
-/// Runs a round of a VM without a replica, and returns its actions apart from the preparations.
+/// Runs a round on the VM's host, and returns its actions apart from the preparations.
 fn round(owner: &mut Owner, cluster: &Cluster, day: u64, mut execute: impl FnMut(&Action) -> Outcome) -> Vec<Action> {
     let input = OwnerInput {
         view: &cluster.view,
@@ -68,6 +72,76 @@ fn failure(is_in_files: bool) -> Outcome {
 
 fn running() -> Cluster {
     with_disk(Cluster::with_hosts(1), 1, 1)
+}
+
+fn replicated() -> Cluster {
+    let mut cluster = with_disk(Cluster::with_hosts(2), 1, 1);
+    let replica = |host: HostId| Replica {
+        id: ReplicaEpoch::FIRST,
+        state: ReplicaState::InSync,
+        boot: cluster.view.hosts[&host].session.as_ref().map(|it| it.value.boot_id),
+        export: ReplicaEpoch::FIRST,
+        is_incomplete: false,
+        is_surplus: false,
+        left_at_ms: 0,
+    };
+    let record = ReplicaRecord {
+        epoch: ReplicaEpoch::FIRST,
+        live: true,
+        clean: false,
+        moving: None,
+        handover: None,
+        replicas: [1, 2].map(host_id).map(|host| (host, replica(host))).into(),
+    };
+    cluster.view.revision += 1;
+    let revision = cluster.view.revision;
+    cluster.view.put(Entry::Replicas(vm_id(1), record), revision);
+    cluster
+}
+
+#[test]
+fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_not_compared() {
+    let [upper, lower] = [2, 1].map(|seal| snapshots::tag(operation_id(seal)));
+    for (kept, is_compared, counts) in [
+        (&[2][..], true, false),
+        (&[], true, false),
+        (&[1, 2], true, true),
+        (&[2], false, true),
+        (&[], false, true),
+    ] {
+        let mut cluster = replicated();
+        change(&mut cluster, 1, |points| {
+            points.snapshots = kept.iter().map(|seal| snapshot(*seal, true)).collect()
+        });
+        let mut found = files_with_tags([upper.as_str(), lower.as_str()], 1, true);
+        for table in found[0].layers.values_mut().filter_map(|it| it.table.as_mut()) {
+            table.is_compared = is_compared;
+        }
+        let actions = round(&mut Owner::default(), &cluster, 30, |action| match action {
+            Action::Inspect => Outcome::Inspected(found.clone()),
+            Action::Verify(layer, ..) => Outcome::Verified {
+                next_cluster: None,
+                bytes: 1 << 20,
+                damaged: Checksums::from_iter((layer.tag == lower).then_some((3, 7))),
+            },
+            Action::Repair(_, _, newer) => Outcome::Repaired {
+                clusters: 0,
+                obsolete: u64::from(newer.contains(&upper)),
+                has_asked_all: true,
+            },
+            Action::Compare(..) if is_compared => Outcome::Compared(Comparison::Done {
+                damaged: Checksums::new(),
+                undecided: 0,
+            }),
+            Action::Compare(..) => Outcome::Compared(Comparison::Impossible),
+            _ => Outcome::Done,
+        });
+        let has_damage = actions.iter().find_map(|it| match it {
+            Action::ReportScrub { report, .. } => Some(report.has_damage()),
+            _ => None,
+        });
+        assert_eq!(has_damage, Some(counts), "{kept:?} {is_compared}: {actions:?}");
+    }
 }
 
 #[test]
@@ -143,6 +217,7 @@ fn a_vm_without_a_replica_is_sealed_and_scrubbed_monthly_and_its_damage_is_told(
         },
         Action::Repair(..) => Outcome::Repaired {
             clusters: 0,
+            obsolete: 0,
             has_asked_all: true,
         },
         _ => Outcome::Done,

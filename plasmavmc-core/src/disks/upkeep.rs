@@ -83,7 +83,7 @@ impl Owner {
         if may_change && let Some(purpose) = self.due_checkpoint(input, &files, &trusted) {
             return Some(Action::Checkpoint(purpose));
         }
-        if let Some(repair) = self.scrub.next_repair(&files) {
+        if let Some(repair) = self.scrub.next_repair(input, &files, &trusted) {
             return Some(repair).filter(|_| !self.round.is_scrub_over);
         }
         if self.round.is_upkeep_over {

@@ -130,7 +130,7 @@ impl<'a> Round<'a> {
                 self.files = None;
                 self.report(problem.as_deref()).await?;
             }
-            Action::Repair(layer, damaged) => return self.repair(layer, damaged).await,
+            Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer).await,
             Action::Merge(merge) if merge.step != MergeStep::MoveChecksums => return self.continue_merge(merge).await,
             _ if !self.lock().await? => return Ok(Outcome::Interrupted),
             Action::Merge(merge) => self.merge = Some(self.begin_merge(merge).await?),
@@ -419,7 +419,12 @@ impl<'a> Round<'a> {
         Ok(if is_done? { Outcome::Done } else { Outcome::Interrupted })
     }
 
-    async fn repair(&mut self, layer: &LayerName, damaged: &Checksums) -> Result<Outcome, DisksError> {
+    async fn repair(
+        &mut self,
+        layer: &LayerName,
+        damaged: &Checksums,
+        newer: &[String],
+    ) -> Result<Outcome, DisksError> {
         // The other host takes its lock for this, and may be asking this one at the same time.
         self.files = None;
         let fetched = self.disks.fetch_clusters(self.vm, &layer.disk, damaged).await;
@@ -435,9 +440,14 @@ impl<'a> Round<'a> {
         };
         let left = sealed.repair(&layer.tag, damaged, plans).await?;
         let clusters = (damaged.len() - left.len()) as u64;
+        let mut obsolete = Checksums::new();
+        for tag in newer {
+            obsolete.extend(sealed.table(tag).entries(left.clone()).await?);
+        }
         tracing::warn!(vm = %self.vm, ?layer, damaged = damaged.len(), repaired = clusters, "a layer is damaged");
         Ok(Outcome::Repaired {
             clusters,
+            obsolete: obsolete.len() as u64,
             has_asked_all: fetched.has_asked_all,
         })
     }

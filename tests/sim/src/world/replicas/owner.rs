@@ -236,7 +236,7 @@ impl KeeperStep<'_> {
                     damaged,
                 });
             }
-            Action::Repair(layer, damaged) => return self.repair(&layer.tag, damaged),
+            Action::Repair(layer, damaged, newer) => return self.repair(&layer.tag, damaged, newer),
             _ => {}
         }
         Some(Outcome::Done)
@@ -370,9 +370,9 @@ impl KeeperStep<'_> {
         (found, answers.iter().all(Option::is_some))
     }
 
-    fn repair(&mut self, tag: &str, damaged: &Checksums) -> Option<Outcome> {
+    fn repair(&mut self, tag: &str, damaged: &Checksums, newer: &[String]) -> Option<Outcome> {
         let notes_suspects = !self.world.has_break(Break::RepairHidesCopyUp);
-        let (mut clusters, mut has_asked_all) = (0, true);
+        let (mut clusters, mut obsolete, mut has_asked_all) = (0, 0, true);
         for (block, entry) in damaged {
             let (found, have_answered) = self.fetch(*block, *entry);
             has_asked_all &= have_answered;
@@ -400,10 +400,13 @@ impl KeeperStep<'_> {
                 }
             }
             clusters += u64::from(is_repaired);
+            let mut tables = newer.iter().filter_map(|tag| layers.files.get(tag)?.table.as_ref());
+            obsolete += u64::from(!is_repaired && tables.any(|(_, entries)| entries.contains_key(block)));
         }
         self.world.counts.repairs += clusters;
         Some(Outcome::Repaired {
             clusters,
+            obsolete,
             has_asked_all,
         })
     }
