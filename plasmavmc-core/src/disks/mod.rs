@@ -184,7 +184,7 @@ pub enum Action {
     /// Make the files and the program that has them open agree.
     Settle,
     Inspect,
-    /// Seal all disks, together with the replicas.
+    /// Seal all disks, together with the replicas. It has failed unless they took part.
     Checkpoint(SealPurpose),
     /// Seal one disk here, so that its active layer can be merged into this one.
     Seal(LayerName),

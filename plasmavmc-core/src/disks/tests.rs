@@ -42,13 +42,22 @@ fn files_with_tags([upper, lower]: [&str; 2], upper_mb: u64, has_tables: bool) -
 }
 
 /// Runs a round on the VM's host, and returns its actions apart from the preparations.
-fn round(owner: &mut Owner, cluster: &Cluster, day: u64, mut execute: impl FnMut(&Action) -> Outcome) -> Vec<Action> {
+fn round(owner: &mut Owner, cluster: &Cluster, day: u64, execute: impl FnMut(&Action) -> Outcome) -> Vec<Action> {
+    round_at(owner, cluster, day * DAY_MS, execute)
+}
+
+fn round_at(
+    owner: &mut Owner,
+    cluster: &Cluster,
+    at_ms: u64,
+    mut execute: impl FnMut(&Action) -> Outcome,
+) -> Vec<Action> {
     let input = OwnerInput {
         view: &cluster.view,
         vm: vm_id(1),
         host: host_id(1),
         role: role(&cluster.view, vm_id(1), host_id(1)).unwrap(),
-        now_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + day * DAY_MS,
+        now_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + at_ms,
         load: None,
         pool: None,
         is_sending: false,
@@ -142,6 +151,30 @@ fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_no
         });
         assert_eq!(has_damage, Some(counts), "{kept:?} {is_compared}: {actions:?}");
     }
+}
+
+#[test]
+fn the_checkpoint_after_a_repair_is_tried_ever_less_often_until_it_succeeds() {
+    let (mut cluster, mut owner) = (replicated(), Owner::default());
+    let report = ScrubReport {
+        repaired_bytes: CLUSTER_BYTES,
+        ..ScrubReport::default()
+    };
+    change(&mut cluster, 1, |points| points.scrubs = [(host_id(1), report)].into());
+    let mut tried_at_s = Vec::new();
+    for at_s in (0..600).step_by(5) {
+        let actions = round_at(&mut owner, &cluster, at_s * 1000, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(1, true)),
+            Action::Checkpoint(_) if at_s < 100 => failure(false),
+            _ => Outcome::Done,
+        });
+        tried_at_s.extend(
+            actions
+                .contains(&Action::Checkpoint(SealPurpose::Scrub))
+                .then_some(at_s),
+        );
+    }
+    assert_eq!(tried_at_s, [0, 10, 30, 70, 150]);
 }
 
 #[test]

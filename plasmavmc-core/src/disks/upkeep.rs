@@ -20,11 +20,16 @@ const BACKGROUND_BYTES: u64 = 256 << 20;
 const RECORDING_PATIENCE_MS: u64 = 600_000;
 const SILENCE_PATIENCE_MS: u64 = 5000;
 const MIN_POLL_MS: u64 = 100;
+/// Each failure doubles the time until a checkpoint after a repair is tried again, up to about 40 minutes.
+const MAX_DOUBLINGS: u32 = 9;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Checkpoints {
     last_at_ms: Option<u64>,
+    /// The last one has failed, or was postponed.
     has_failed: bool,
+    /// Since the last one that has succeeded.
+    failures: u32,
     /// The time of the last repair that a checkpoint has followed.
     repaired_at_ms: Option<u64>,
 }
@@ -115,22 +120,28 @@ impl Owner {
         if self.scrub.wants_seal(input) {
             return Some(SealPurpose::Scrub);
         }
-        let bases = seals::resync_bases(&ReplicaSet::for_vm(input.view, input.vm)?);
-        let (bytes, layers) = bases
+        let set = ReplicaSet::for_vm(input.view, input.vm)?;
+        let (bytes, layers) = seals::resync_bases(&set)
             .into_iter()
             .map(|base| changes_since(files, trusted, base))
             .max()?;
+        let Checkpoints {
+            last_at_ms,
+            has_failed,
+            failures,
+            repaired_at_ms,
+        } = self.checkpoints;
+        let age_ms = last_at_ms.map_or(u64::MAX, |at_ms| input.now_ms.abs_diff(at_ms));
         // The guest may have copied the damage up before it was repaired. Only a comparison finds that.
-        if last_repair_ms(input) > self.checkpoints.repaired_at_ms {
+        if last_repair_ms(input) > repaired_at_ms
+            && !set.identical_replicas(input.host, is_idle).is_empty()
+            && (failures == 0 || age_ms >= RETRY_PAUSE_MS << failures.min(MAX_DOUBLINGS))
+        {
             return Some(SealPurpose::Scrub);
         }
         if input.role != Role::Running {
             return None;
         }
-        let Checkpoints {
-            last_at_ms, has_failed, ..
-        } = self.checkpoints;
-        let age_ms = last_at_ms.map_or(u64::MAX, |at_ms| input.now_ms.abs_diff(at_ms));
         if input.load.is_none() {
             self.continue_after(RETRY_PAUSE_MS);
         }
@@ -193,10 +204,11 @@ impl Owner {
                 self.round.has_sealed = true;
                 self.checkpoints.last_at_ms = Some(input.now_ms);
                 self.checkpoints.has_failed = outcome != Outcome::Done;
-                if outcome != Outcome::Postponed {
-                    self.checkpoints.repaired_at_ms = last_repair_ms(input);
-                    self.scrub.has_sealed |= self.scrub.wants_seal(input);
+                self.checkpoints.failures += u32::from(has_failed);
+                if outcome == Outcome::Done {
+                    (self.checkpoints.failures, self.checkpoints.repaired_at_ms) = (0, last_repair_ms(input));
                 }
+                self.scrub.has_sealed |= outcome != Outcome::Postponed && self.scrub.wants_seal(input);
                 // Others have had the disks meanwhile.
                 (self.round.is_pruned, self.round.is_settled) = (false, false);
             }

@@ -11,6 +11,7 @@ use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::disks::{
     self, Action, Checksums, DiskFiles, Failure, LayerFile, LayerName, Merge, MergeStep, Outcome, Role, Urgency,
 };
+use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_core::view::ClusterView;
@@ -120,7 +121,10 @@ impl<'a> Round<'a> {
         match action {
             Action::Checkpoint(purpose) => {
                 self.files = None;
-                disks.seal(vm, new_seal_id(), *purpose).await?;
+                match purpose {
+                    SealPurpose::Scrub => disks.checkpoint_for_scrub(vm).await?,
+                    _ => drop(disks.seal(vm, new_seal_id(), *purpose).await?),
+                }
             }
             Action::ReportScrub { report, is_finished } => {
                 let record = |view: &ClusterView| Ok(scrub::record(view, vm, disks.host, report, *is_finished));
