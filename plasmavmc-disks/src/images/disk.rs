@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::snapshots::exclusive_image_job;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
@@ -9,7 +10,7 @@ use plasmavmc_images::import::{TargetPool, flatten};
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{DiskContent, QemuImg};
 use plasmavmc_store::RunningOperation;
-use plasmavmc_types::VmId;
+use plasmavmc_types::{OperationError, VmId};
 
 use super::pull::{ImagePull, KEEP_FREE_BYTES, PullError, file_error, report_progress};
 use super::{ImageCopyError, ImageManager};
@@ -64,8 +65,9 @@ impl ImageManager {
         running: &RunningOperation,
         pull: &ImagePull,
         original: &SourceDisk,
+        verify: BoxFuture<'static, Result<(), OperationError>>,
     ) -> Result<String, PullError> {
-        running.reporter.begin_step("reading the disk", 0);
+        running.reporter.begin_step("verifying the disk", 0);
         let (directory, _) = self.available_space(&pull.pool).await?;
         let (pools, disk) = (Arc::clone(&self.deps.pools), original.clone());
         let places =
@@ -83,6 +85,8 @@ impl ImageManager {
                 DriverError::Refused(refused) => refused.into(),
                 other => file_error(&directory, std::io::Error::other(other)),
             })?;
+        verify.await?;
+        running.reporter.begin_step("reading the disk", 0);
         let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,

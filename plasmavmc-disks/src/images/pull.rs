@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::view::ClusterView;
@@ -300,17 +301,29 @@ impl ImageManager {
         })
     }
 
-    /// Runs the stored operation of a pull.
-    pub async fn run_pull(self, running: RunningOperation, pull: ImagePull) {
-        let work = self.pull(&running, &pull).map_err(|error| error.to_operation_error());
+    /// Runs the stored operation of a pull. `verify` is awaited before the disk of a VM is read.
+    pub async fn run_pull(
+        self,
+        running: RunningOperation,
+        pull: ImagePull,
+        verify: BoxFuture<'static, Result<(), OperationError>>,
+    ) {
+        let work = self
+            .pull(&running, &pull, verify)
+            .map_err(|error| error.to_operation_error());
         // The record of the operation has the outcome.
         let _ = running.run(work).await;
     }
 
-    async fn pull(&self, running: &RunningOperation, pull: &ImagePull) -> Result<String, PullError> {
+    async fn pull(
+        &self,
+        running: &RunningOperation,
+        pull: &ImagePull,
+        verify: BoxFuture<'static, Result<(), OperationError>>,
+    ) -> Result<String, PullError> {
         let (path, published) = match &pull.source {
             PullSource::Uploaded { file, .. } => (file.0.clone(), String::new()),
-            PullSource::Disk { original, .. } => return self.create_from_disk(running, pull, original).await,
+            PullSource::Disk { original, .. } => return self.create_from_disk(running, pull, original, verify).await,
             PullSource::Url(request) => self.download_to_pool(pull, request.clone(), &running.reporter).await?,
         };
         running.reporter.begin_step("verifying and converting", 0);

@@ -267,7 +267,16 @@ impl<'a> SealedLayers<'a> {
 
     /// Whether all layers that have checksums match them. No merge may run meanwhile.
     pub async fn are_intact(&self, on_progress: &(dyn Fn(usize) + Sync)) -> Result<bool, DisksError> {
-        for tag in self.tags().await? {
+        self.match_checksums(self.tags().await?, on_progress).await
+    }
+
+    /// The same for the layers with these tags.
+    pub(super) async fn match_checksums(
+        &self,
+        tags: Vec<String>,
+        on_progress: &(dyn Fn(usize) + Sync),
+    ) -> Result<bool, DisksError> {
+        for tag in tags {
             let has_table = self.table(&tag).run_io(ChecksumTable::state).await?.is_some();
             let mut from = has_table.then_some(0);
             while let Some(mut progress) = from.map(Verification::from) {

@@ -1,4 +1,5 @@
-//! Verifies what backups, exports and resyncs read, and takes what is damaged from another replica.
+//! Verifies what backups, exports and resyncs read, and takes what is damaged from another replica. The source of an
+//! image or a clone is verified before it is read.
 //!
 //! Must never: pass on a cluster that does not match its checksum without saying so.
 
@@ -6,8 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plasmavmc_core::disks::{CLUSTER_BYTES, Checksums};
+use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::scrub;
+use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
@@ -103,18 +106,11 @@ impl Verifier {
         })
     }
 
-    async fn request_scrub(&self) -> Result<(), DisksError> {
-        let (disks, vm) = (&self.disks, self.vm);
-        disks
-            .commit_change(|view| Ok(scrub::note_damage(view, vm, disks.host)))
-            .await
-    }
-
     /// Passes on the result of a read. A scrub repairs a cluster that cannot be read, too.
     pub async fn note_failure<T, E: Into<DisksError>>(&self, read: Result<T, E>) -> Result<T, DisksError> {
         let read = read.map_err(Into::into);
         if read.is_err() && !self.expected.0.is_empty() {
-            self.request_scrub().await?;
+            self.disks.request_scrub(self.vm).await?;
         }
         read
     }
@@ -132,7 +128,7 @@ impl Verifier {
         }
         let (mut lost, mut has_asked_all) = (Vec::new(), true);
         if !damaged.is_empty() {
-            self.request_scrub().await?;
+            self.disks.request_scrub(self.vm).await?;
             let fetched = self.disks.fetch_clusters(self.vm, &self.disk.name, &damaged).await;
             has_asked_all = fetched.has_asked_all;
             for cluster in damaged.into_keys() {
@@ -163,6 +159,40 @@ impl Verifier {
 }
 
 impl DiskManager {
+    async fn request_scrub(&self, vm: VmId) -> Result<(), DisksError> {
+        self.commit_change(|view| Ok(scrub::note_damage(view, vm, self.host)))
+            .await
+    }
+
+    /// Fails if a sealed layer of this disk or snapshot is damaged. The operation that reads it keeps merges away.
+    pub async fn verify_source(&self, source: &SourceDisk) -> Result<(), DisksError> {
+        let (vm, disk) = (source.vm, &source.disk);
+        let paths = self.vm_paths(vm, &self.created_spec(vm)?).await?;
+        if !paths.has_layers(disk) {
+            return Ok(());
+        }
+        let (tree, trusted) = (paths.tree(disk).await?, self.trusted_seals(vm));
+        let newest = match source.seal {
+            Some(seal) => tree.find(&trusted, seal).ok_or(DisksError::VmInTransition)?,
+            None => ACTIVE,
+        };
+        let mut tags = Vec::from_iter(tree.chain(newest).into_iter().map(str::to_owned));
+        tags.retain(|tag| tag != ACTIVE);
+        let sealed = SealedLayers::new(self, vm, &paths, disk).await?;
+        match sealed.match_checksums(tags, &|_| ()).await {
+            Ok(true) => return Ok(()),
+            Err(error) if !error.is_caused_by_files() => return Err(error),
+            _ => {}
+        }
+        self.request_scrub(vm).await?;
+        let (name, host) = (&source.spec.name, self.with_view(|view| view.host_name(self.host)));
+        Err(DisksError::Damaged(format!(
+            "disk {} of VM {name} is damaged on host {host}. Scrub the VM, and try again. If the scrub cannot repair \
+             it, it says what else you can do",
+            disk.name
+        )))
+    }
+
     /// Asks all other hosts with a replica, also one that is out of sync. The caller does not hold the VM's lock.
     pub(super) async fn fetch_clusters(&self, vm: VmId, disk: &ShortName, wanted: &Checksums) -> Fetched {
         let hosts = self.with_view(|view| {

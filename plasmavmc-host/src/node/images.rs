@@ -19,7 +19,9 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateImageRequest, ImageFormat, ImportImageRequest, ImportedFile, PullImageRequest};
 use plasmavmc_store::Key;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{DiskFormat, ImageName, Operation, PoolName, Role, Task, UserName, ValidationError, Validator};
+use plasmavmc_types::{
+    DiskFormat, ImageName, Operation, OperationError, PoolName, Role, Task, UserName, ValidationError, Validator,
+};
 use tonic::Streaming;
 
 use super::LocalNode;
@@ -105,7 +107,12 @@ fn active_image_operation<'a>(view: &'a ClusterView, image: &ImageName) -> Optio
 }
 
 /// Begins a pull on this host. A repeated request joins the pull that is in progress.
-async fn start_pull(backend: &Backend, images: &ImageManager, pull: ImagePull) -> Result<api::Operation, ApiError> {
+async fn start_pull(
+    local: &LocalNode,
+    backend: &Backend,
+    images: &ImageManager,
+    pull: ImagePull,
+) -> Result<api::Operation, ApiError> {
     let mut joined = None;
     let begun = backend.engine.begin_local_operation(|view, id| {
         if let Some(other) = active_image_operation(view, &pull.image) {
@@ -126,7 +133,17 @@ async fn start_pull(backend: &Backend, images: &ImageManager, pull: ImagePull) -
     let id = match begun.await {
         Ok(running) => {
             let id = running.id;
-            backend.engine.spawn(images.clone().run_pull(running, pull));
+            let source = match &pull.source {
+                PullSource::Disk { original, .. } => local.disks.clone().zip(Some(original.clone())),
+                _ => None,
+            };
+            let verify = plasmavmc_store::task::boxed(async move {
+                match source {
+                    Some((disks, source)) => disks.verify_source(&source).await.map_err(OperationError::from),
+                    None => Ok(()),
+                }
+            });
+            backend.engine.spawn(images.clone().run_pull(running, pull, verify));
             id
         }
         Err(error) => joined.ok_or(error)?,
@@ -254,7 +271,7 @@ pub async fn import(
         file: upload.finish().await.map_err(pull_error)?,
         from: file.source,
     };
-    start_pull(backend, images, params.into_pull(source, format, file.replace)).await
+    start_pull(local, backend, images, params.into_pull(source, format, file.replace)).await
 }
 
 async fn next_upload_message(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
@@ -281,7 +298,7 @@ pub(super) async fn pull(
     match local.images.as_ref().filter(|images| images.has_pool(&params.pool)) {
         Some(images) => {
             let pull = build_pull(backend, images, params, &request)?;
-            start_pull(backend, images, pull).await
+            start_pull(local, backend, images, pull).await
         }
         None => Err(ApiError::PoolNotFound(params.pool)),
     }
@@ -338,5 +355,5 @@ pub async fn create(
         },
     };
     check_name_available(backend, images, &image, &from, request.replace)?;
-    start_pull(backend, images, pull).await
+    start_pull(local, backend, images, pull).await
 }

@@ -32,7 +32,7 @@ const WORDS: Record<string, string> = {
   DISKS_ELSEWHERE: 'The disks are on a host that cannot do this now. %',
   DISKS_FAIL: 'The host cannot do this with the disks. %',
   DISK_NOT_READ: 'The host could not read the disk. %',
-  DISK_DAMAGED: 'The scrub found damaged data that it could not repair. Restore a backup. %',
+  DISK_DAMAGED: 'A disk has damaged data. %',
   DISK_FULL: 'A host’s system disk is full, so the cluster cannot store changes. Free up space on that host.',
   DISK_IS_RAW:
     'This needs disks in the qcow2 format, and the VM has a raw disk. Shut it down and clone it to convert the disks.',

@@ -135,7 +135,7 @@ mod slow {
     }
 
     #[test]
-    fn damage_that_no_scrub_has_seen_reaches_neither_a_backup_nor_a_new_replica() {
+    fn damage_that_no_scrub_has_seen_reaches_no_backup_image_clone_or_new_replica() {
         with_a_witness(async |cluster, _| {
             let steps = r#"
                 plasmavmc backup target add nas $LAB/nas
@@ -145,10 +145,13 @@ mod slow {
                 }
                 damage 1 2; plasmavmc backup create db; is_restored
                 soon says 'db on host h1.* 64 KiB repaired' plasmavmc cluster status; soon identical
+                golden() { plasmavmc image create golden --vm db --snapshot one; }
+                damage 1 2; refuses 'is damaged on host h1' golden; soon identical; golden
 
                 # The only copy is damaged. The VM gets a replica all the same, which knows of the damage.
                 plasmavmc vm update db --replicas 1; is_gone() { ! volumes 2; }; soon is_gone
                 damage 1 3; refuses 'damaged at 3072 KiB on host h1.*last good backup' plasmavmc vm export db out
+                refuses 'is damaged on host h1' plasmavmc vm clone db copy --snapshot one --stopped
                 plasmavmc vm update db --replicas 2; soon identical; soon says 'db on host h2.* 64 KiB damaged' plasmavmc cluster status
                 soon refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*last good backup' scrub"#;
             script(cluster, 0, &format!("{DAMAGE}{steps}")).await
