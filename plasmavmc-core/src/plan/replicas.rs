@@ -16,15 +16,16 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{HaPolicy, HostId, ObservedState, VmId, VmRecord};
 
-use super::place::HostSearchResult;
+use super::place::{HostChoice, HostSearchResult};
 use super::{ControlActionKind, ControlPlanner, should_run};
 use crate::placement::REPLACE_REPLICA_AFTER_MS;
 use crate::replicas::{ReplicaSet, damage, join_with_and, leader};
-use crate::snapshots::scrub;
+use crate::snapshots::{active_image_job, scrub};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::conditions::{CRASHED, has, is_waiting};
+use crate::vms::lifecycle::check_disks_settled;
 use crate::vms::visible::{is_fenced, is_off};
 
 impl ControlPlanner<'_> {
@@ -60,9 +61,29 @@ impl ControlPlanner<'_> {
                 self.replace_primary(&set, vm, record);
             } else if set.handover().is_some() {
                 self.continue_handover(&set, vm, record);
+            } else if let Some(choice) = self.find_intact_host(&set, vm) {
+                let why = format!("its replica on {} is damaged", self.view.host_name(set.primary()));
+                self.relocate(ControlActionKind::Relocate, vm, record, choice, &why);
             } else {
                 self.place_replicas(&set, &record.value);
             }
+        }
+    }
+
+    /// Where a stopped VM goes, so that the damaged replica on its own host can be rebuilt.
+    fn find_intact_host(&self, set: &ReplicaSet<'_>, vm: &VmView) -> Option<HostChoice> {
+        let hosts = damage::intact_destinations(set);
+        // An operation may need the VM where it is, and one that waits for a scrub shows its result first.
+        let is_busy = || {
+            let mut affected = self.view.unfinished_operations().flat_map(|it| it.task.vms());
+            affected.any(|(id, _)| id == set.vm) || active_image_job(self.view, set.vm).is_some()
+        };
+        if hosts.is_empty() || !is_off(vm) || set.replicas.value.live || check_disks_settled(vm).is_err() || is_busy() {
+            return None;
+        }
+        match self.find_host(set.vm, |host| hosts.contains(&host)) {
+            HostSearchResult::Found(choice) => Some(choice),
+            _ => None,
         }
     }
 

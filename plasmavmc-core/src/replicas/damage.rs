@@ -1,7 +1,7 @@
 //! What happens to a replica that a scrub could not repair, while another one is intact.
 //!
 //! ```text
-//!   the guest runs on it     the VM migrates to the intact one first
+//!   it is on the VM's host   the VM moves to the intact one first
 //!   it cannot be opened      it leaves the set, its host moves its files aside, and a new replica is made
 //!   it has damaged data      it leaves the set, and a resync replaces all its layers
 //! ```
@@ -47,7 +47,7 @@ pub fn rebuild_damaged(set: &ReplicaSet<'_>, now_ms: u64) -> Option<(HostId, Tra
     Some((host, write))
 }
 
-/// The hosts to which a VM should migrate, because it reads a damaged replica.
+/// The hosts to which a VM should move, because it reads a damaged replica.
 pub(crate) fn intact_destinations(set: &ReplicaSet<'_>) -> Vec<HostId> {
     let others = set.in_sync_except(set.primary());
     others.filter(|host| is_worse(set, set.primary(), *host)).collect()

@@ -266,8 +266,8 @@ fn remedy(view: &ClusterView, vm: VmId) -> String {
     let set = ReplicaSet::for_vm(view, vm);
     let is_intact = |host: HostId| set.is_some_and(|set| set.is_member(host) && !set.is_damaged(host));
     if hosts_with_disks(view, vm).into_iter().any(is_intact) {
-        return "The damaged replica is rebuilt from the intact one. If the VM runs on it and cannot migrate there by \
-                itself, stop it and migrate it"
+        return "The damaged replica is rebuilt from the intact one. A VM that is on it moves there first. If it does \
+                not, stop it, and check that its placement rules and the free memory allow that host"
             .to_owned();
     }
     format!("No intact copy of that data is in sync. {}", backup_remedy(view, vm))

@@ -375,6 +375,28 @@ fn a_damaged_replica_protects_nothing_and_is_no_destination_of_a_migration() {
 }
 
 #[test]
+fn a_stopped_vm_leaves_its_damaged_replica_if_the_host_of_an_intact_one_may_take_it() {
+    for (damaged, mode, host) in [
+        (&[1][..], HostMode::Active, 3),
+        (&[1], HostMode::Draining, 1),
+        (&[1, 3], HostMode::Active, 1),
+        (&[], HostMode::Active, 1),
+    ] {
+        let cluster = with_replica(ReplicaState::InSync).with_power_off(1);
+        let mut cluster = cluster.with_vm_state(1, ObservedState::Stopped).with_host_mode(3, mode);
+        copies(&mut cluster).live = false;
+        let report = plasmavmc_types::ScrubReport {
+            replica: Some(copies(&mut cluster).replicas[&host_id(1)].id),
+            damaged_bytes: 1,
+            ..Default::default()
+        };
+        let reports = damaged.iter().map(|host| (host_id(*host), report.clone()));
+        crate::snapshots::tests::change(&mut cluster, 1, |points| points.scrubs = reports.collect());
+        assert_eq!(outcome(&cluster).0, host_id(host), "{damaged:?}");
+    }
+}
+
+#[test]
 fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
     use crate::snapshots::scrub::{needs_rebuild, record_rebuild};
     fn is_needed(cluster: &Cluster) -> bool {
