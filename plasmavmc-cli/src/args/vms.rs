@@ -151,7 +151,8 @@ pub enum VmCommand {
     /// Verify the disks of a VM, and repair damage from an intact replica
     ///
     /// Each host reads its copy, including snapshots, and compares it with its checksums. The VM
-    /// keeps running. Hosts also do this by themselves every 30 days.
+    /// keeps running. Hosts also do this by themselves every 30 days. Data gets its checksums at the next
+    /// checkpoint, snapshot, backup or scrub. Damage before that shows only as a difference between replicas.
     #[command(after_help = "Example:\n  plasmavmc vm scrub web")]
     Scrub {
         /// VM name, vmid or ID

@@ -283,6 +283,20 @@ fn a_vm_without_a_replica_is_sealed_and_scrubbed_monthly_and_its_damage_is_told(
 }
 
 #[test]
+fn without_a_replica_a_scrub_reads_the_old_data_before_a_merge_overwrites_it() {
+    let requested = with_work(running(), OperationState::Running, DiskTask::Scrub);
+    for (cluster, day, merges) in [(running(), 29, true), (running(), 30, false), (requested, 0, false)] {
+        let actions = round(&mut Owner::default(), &cluster, day, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(1, true)),
+            Action::Merge(_) | Action::Verify(..) => Outcome::Postponed,
+            _ => Outcome::Done,
+        });
+        let has_merged = actions.iter().any(|it| matches!(it, Action::Merge(_)));
+        assert_eq!(has_merged, merges, "{actions:?}");
+    }
+}
+
+#[test]
 fn a_lost_file_that_other_work_meets_causes_a_scrub_which_gives_up_at_the_third_try() {
     let mut owner = Owner::default();
     let reports = [(); 4].map(|()| {

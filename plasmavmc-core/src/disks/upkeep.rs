@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::OperationId;
+use plasmavmc_types::{OperationId, ScrubReport};
 
 use super::compare::Comparison;
 use super::{
@@ -12,7 +12,7 @@ use super::{
 use crate::replicas::ReplicaSet;
 use crate::snapshots::seals::{self, SealPurpose, TrustedSeals};
 use crate::snapshots::tree::ACTIVE;
-use crate::snapshots::{self, CompactionStep, Layer, space};
+use crate::snapshots::{self, CompactionStep, Layer, scrub, space};
 
 /// Less than this is read or merged within seconds.
 const BACKGROUND_BYTES: u64 = 256 << 20;
@@ -55,6 +55,15 @@ fn last_repair_ms(input: &OwnerInput<'_>) -> Option<u64> {
         .filter(|it| it.repaired_bytes > 0)
         .map(|it| it.finished_at_ms)
         .max()
+}
+
+/// A write beside damaged data copies the damage up. With no replica to compare with, only the cluster below shows
+/// that, and a merge overwrites it. So a scrub that is due goes first, unless it has told of damage already.
+fn waits_for_scrub(input: &OwnerInput<'_>) -> bool {
+    let OwnerInput { view, vm, host, .. } = *input;
+    input.peers().is_empty()
+        && (scrub::has_operation(view, vm) || scrub::is_scheduled(view, vm, host, input.scrub_days, input.now_ms))
+        && !scrub::last_report(view, vm, host).is_some_and(ScrubReport::has_damage)
 }
 
 fn urgency(input: &OwnerInput<'_>, bytes: u64) -> Urgency {
@@ -179,6 +188,10 @@ impl Owner {
             step.filter(|it| may_seal || !matches!(it, Action::Seal(_)))
         })?;
         let (held_bytes, layers) = changes_since(files, trusted, None);
+        let can_wait = matches!(&action, Action::Merge(merge) if merge.urgency != Urgency::Urgent);
+        if can_wait && layers < seals::LONG_CHAIN_LAYERS && waits_for_scrub(input) {
+            return None;
+        }
         // A merge frees at most what the layers hold. If that matters, it cannot wait for a quiet guest.
         let waits_for_guest = input.role == Role::Running
             && !input.peers().is_empty()

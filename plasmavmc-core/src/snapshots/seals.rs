@@ -32,7 +32,7 @@ const BUSY_CHECKPOINT_INTERVAL_MS: u64 = 600_000;
 const URGENT_RETRY_MS: u64 = 10_000;
 const CONGESTED_LATENCY_MS: u64 = 250;
 /// Half of the longest possible chain. The rest is left for resyncs, snapshots and backups.
-const LONG_CHAIN_LAYERS: usize = 32;
+pub(crate) const LONG_CHAIN_LAYERS: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SealPurpose {
