@@ -242,12 +242,7 @@ pub enum Outcome {
     /// The VM starts or stops, or the host has too much of such work.
     Postponed,
     Compared(compare::Comparison),
-    Verified {
-        /// `None`: the layer is done.
-        next_cluster: Option<u64>,
-        bytes: u64,
-        damaged: Checksums,
-    },
+    Verified(Verification),
     Repaired {
         clusters: u64,
         obsolete: u64,
@@ -255,6 +250,15 @@ pub enum Outcome {
         has_asked_all: bool,
     },
     Failed(Failure),
+}
+
+/// How far the verification of a layer has come.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verification {
+    /// `None`: the layer is done.
+    pub next_cluster: Option<u64>,
+    pub bytes: u64,
+    pub damaged: Checksums,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -290,6 +294,8 @@ struct Round {
     /// A failure ends the upkeep of the layers. The scrub goes on: damage may be the cause.
     is_upkeep_over: bool,
     is_scrub_over: bool,
+    /// The last action was the scrub's.
+    is_scrubbing: bool,
     problem: Option<String>,
     /// Work is left, and the next round begins after this time.
     pause_ms: Option<u64>,
@@ -318,7 +324,11 @@ impl Owner {
         if self.round.is_over {
             return None;
         }
-        let work = (!self.round.is_postponed).then(|| self.next_upkeep(input).or_else(|| self.next_scrub(input)));
+        let work = (!self.round.is_postponed).then(|| {
+            let upkeep = self.next_upkeep(input);
+            self.round.is_scrubbing = upkeep.is_none();
+            upkeep.or_else(|| self.next_scrub(input))
+        });
         work.flatten().or_else(|| {
             self.round.is_over = true;
             let stored = || {
@@ -343,10 +353,9 @@ impl Owner {
         }
         match action {
             Action::Report(_) if outcome != Outcome::Done => self.continue_after(RETRY_PAUSE_MS),
-            Action::Verify(..) | Action::Repair(..) | Action::CheckFiles | Action::ReportScrub { .. } => {
-                self.record_scrub(action, outcome)
-            }
-            Action::Compare(layer, ..) if self.scrub.is_comparing(layer) => self.record_scrub(action, outcome),
+            Action::Report(_) => {}
+            Action::Repair(..) => self.record_repair(&outcome),
+            _ if self.round.is_scrubbing => self.record_scrub(action, outcome),
             _ => self.record_upkeep(input, action, outcome),
         }
     }

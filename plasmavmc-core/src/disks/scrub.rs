@@ -40,9 +40,8 @@ struct Scrub {
     /// The next cluster of each table, by its id. `None`: done.
     positions: BTreeMap<u64, Option<u64>>,
     compared: BTreeSet<u64>,
-    /// The layer of the last action, and the id of its table.
-    at: Option<(LayerName, u64)>,
-    is_comparing: bool,
+    /// The id of the table that the last action was about.
+    at: Option<u64>,
     has_progress: bool,
     /// Obsolete damage. It counts after all if a comparison is not possible.
     obsolete_bytes: u64,
@@ -52,30 +51,6 @@ struct Scrub {
 }
 
 impl Scrubber {
-    fn record_repair(&mut self, outcome: &Outcome, scrub: Option<&mut Scrub>) {
-        let (clusters, obsolete, has_asked_all) = match *outcome {
-            Outcome::Repaired {
-                clusters,
-                obsolete,
-                has_asked_all,
-            } => (clusters, obsolete, has_asked_all),
-            Outcome::Failed(_) => {
-                self.has_repair_failed = true;
-                (0, 0, true)
-            }
-            _ => return,
-        };
-        let damaged = self.repair.take().map_or(0, |(_, damaged)| damaged.len() as u64);
-        self.found.repaired_bytes += clusters * CLUSTER_BYTES;
-        // A scrub that begins later finds the others again.
-        if let Some(scrub) = scrub {
-            let left = damaged.saturating_sub(clusters + obsolete);
-            scrub.obsolete_bytes += obsolete * CLUSTER_BYTES;
-            self.found.damaged_bytes += left * CLUSTER_BYTES;
-            self.found.is_outdated |= left > 0 && !has_asked_all;
-        }
-    }
-
     /// Only sealed data has checksums. A requested scrub is sealed by its operation.
     pub fn wants_seal(&self, input: &OwnerInput<'_>) -> bool {
         let OwnerInput { view, vm, host, .. } = *input;
@@ -122,11 +97,6 @@ impl Scrubber {
         Some(Action::Repair(layer, damaged, newer))
     }
 
-    pub fn is_comparing(&self, layer: &LayerName) -> bool {
-        let is_at = |scrub: &Scrub| scrub.is_comparing && scrub.at.as_ref().is_some_and(|(at, _)| at == layer);
-        self.current.as_ref().is_some_and(is_at)
-    }
-
     pub fn add_damage(&mut self, layer: &LayerName, damaged: Checksums) {
         if !damaged.is_empty() {
             self.found.disks.insert(layer.disk.clone());
@@ -164,7 +134,7 @@ impl Scrub {
             // Without a table, only the metadata can be checked. Its damage may be the reason.
             let id = layer.table.map(|it| it.id);
             if let Some(from) = id.and_then(|id| self.positions.get(&id).copied()).unwrap_or(Some(0)) {
-                self.at = id.map(|id| (name.clone(), id));
+                self.at = id;
                 return Action::Verify(name, from, urgency);
             }
         }
@@ -173,7 +143,7 @@ impl Scrub {
             if let (Some(table), Some(seal)) = (layer.table, trusted.tags.get(&name.tag))
                 && !self.compared.contains(&table.id)
             {
-                (self.at, self.is_comparing) = (Some((name.clone(), table.id)), true);
+                self.at = Some(table.id);
                 return Action::Compare(name, *seal, peers);
             }
         }
@@ -232,66 +202,74 @@ impl Owner {
         action
     }
 
-    pub(super) fn record_scrub(&mut self, action: &Action, outcome: Outcome) {
-        if matches!(action, Action::Repair(..)) {
-            // Others have had the disks meanwhile.
-            (self.round.files, self.round.is_settled) = (None, false);
-        }
+    pub(super) fn record_repair(&mut self, outcome: &Outcome) {
+        // Others have had the disks meanwhile.
+        (self.round.files, self.round.is_settled) = (None, false);
         let state = &mut self.scrub;
-        let mut idle = Scrub::default();
-        let is_running = state.current.is_some();
-        let mut scrub = state.current.take();
-        let current = scrub.as_mut().unwrap_or(&mut idle);
-        let at = current.at.take();
-        current.is_comparing = false;
-        let mut pause_ms = None;
+        let (clusters, obsolete, has_asked_all) = match *outcome {
+            Outcome::Repaired {
+                clusters,
+                obsolete,
+                has_asked_all,
+            } => (clusters, obsolete, has_asked_all),
+            Outcome::Failed(_) => {
+                state.has_repair_failed = true;
+                (0, 0, true)
+            }
+            _ => return,
+        };
+        let damaged = state.repair.take().map_or(0, |(_, damaged)| damaged.len() as u64);
+        state.found.repaired_bytes += clusters * CLUSTER_BYTES;
+        // A scrub that begins later finds the others again.
+        if let Some(scrub) = &mut state.current {
+            let left = damaged.saturating_sub(clusters + obsolete);
+            scrub.obsolete_bytes += obsolete * CLUSTER_BYTES;
+            state.found.damaged_bytes += left * CLUSTER_BYTES;
+            state.found.is_outdated |= left > 0 && !has_asked_all;
+        }
+    }
+
+    pub(super) fn record_scrub(&mut self, action: &Action, outcome: Outcome) {
+        let state = &mut self.scrub;
+        let Some(scrub) = &mut state.current else { return };
         match (action, outcome) {
             (Action::ReportScrub { is_finished: true, .. }, Outcome::Done) => {
                 *state = Scrubber::default();
-                self.round.is_scrub_over = true;
                 // A checkpoint may have to follow.
-                return self.continue_after(RETRY_PAUSE_MS);
+                self.pause_scrub(RETRY_PAUSE_MS);
             }
-            (Action::ReportScrub { .. }, Outcome::Failed(_)) => self.round.is_over = true,
-            (
-                Action::Verify(layer, ..),
-                Outcome::Verified {
-                    next_cluster,
-                    bytes,
-                    damaged,
-                },
-            ) => {
-                current.positions.extend(at.map(|(_, id)| (id, next_cluster)));
-                (current.failures, current.has_progress) = (0, next_cluster.is_some());
-                state.found.checked_bytes += bytes;
+            (Action::ReportScrub { .. }, Outcome::Failed(_)) => self.end_round(RETRY_PAUSE_MS),
+            (Action::Verify(layer, ..), Outcome::Verified(verified)) => {
+                let is_unfinished = verified.next_cluster.is_some();
+                scrub.positions.extend(scrub.at.map(|id| (id, verified.next_cluster)));
+                (scrub.failures, scrub.has_progress) = (0, is_unfinished);
+                state.found.checked_bytes += verified.bytes;
                 // Checkpoints and merges get their turn.
-                pause_ms = next_cluster.filter(|_| damaged.is_empty()).map(|_| 0);
+                if is_unfinished && verified.damaged.is_empty() {
+                    self.pause_scrub(0);
+                }
+                self.scrub.add_damage(layer, verified.damaged);
+            }
+            (Action::Compare(layer, ..), Outcome::Compared(Comparison::Done { damaged, undecided })) => {
+                scrub.compared.extend(scrub.at);
+                state.found.differing_bytes += undecided * CLUSTER_BYTES;
                 state.add_damage(layer, damaged);
             }
-            (Action::Repair(..), outcome) => state.record_repair(&outcome, is_running.then_some(current)),
-            (Action::Compare(layer, ..), outcome @ (Outcome::Compared(_) | Outcome::Failed(_))) => {
-                current.compared.extend(at.map(|(_, id)| id));
-                if let Outcome::Compared(Comparison::Done { damaged, undecided }) = outcome {
-                    state.found.differing_bytes += undecided * CLUSTER_BYTES;
-                    state.add_damage(layer, damaged);
-                } else {
-                    state.found.damaged_bytes += std::mem::take(&mut current.obsolete_bytes);
-                }
+            (Action::Compare(..), Outcome::Compared(_) | Outcome::Failed(_)) => {
+                scrub.compared.extend(scrub.at);
+                state.found.damaged_bytes += std::mem::take(&mut scrub.obsolete_bytes);
             }
-            (Action::CheckFiles, Outcome::Done) => current.end = Some(None),
+            (Action::CheckFiles, Outcome::Done) => scrub.end = Some(None),
             (_, Outcome::Failed(failure)) => {
-                current.fail(failure);
-                pause_ms = Some(RETRY_PAUSE_MS);
+                scrub.fail(failure);
+                self.pause_scrub(RETRY_PAUSE_MS);
             }
             _ => {}
         }
-        state.current = scrub;
-        if self.round.is_over && self.round.pause_ms.is_none() {
-            pause_ms = Some(RETRY_PAUSE_MS);
-        }
-        if let Some(pause_ms) = pause_ms {
-            self.round.is_scrub_over = true;
-            self.continue_after(pause_ms);
-        }
+    }
+
+    fn pause_scrub(&mut self, pause_ms: u64) {
+        self.round.is_scrub_over = true;
+        self.continue_after(pause_ms);
     }
 }

@@ -128,11 +128,11 @@ fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_no
         }
         let actions = round(&mut Owner::default(), &cluster, 30, |action| match action {
             Action::Inspect => Outcome::Inspected(found.clone()),
-            Action::Verify(layer, ..) => Outcome::Verified {
+            Action::Verify(layer, ..) => Outcome::Verified(Verification {
                 next_cluster: None,
                 bytes: 1 << 20,
                 damaged: Checksums::from_iter((layer.tag == lower).then_some((3, 7))),
-            },
+            }),
             Action::Repair(_, _, newer) => Outcome::Repaired {
                 clusters: 0,
                 obsolete: u64::from(newer.contains(&upper)),
@@ -243,11 +243,11 @@ fn a_vm_without_a_replica_is_sealed_and_scrubbed_monthly_and_its_damage_is_told(
     one_layer[0].tree.0.remove("upper");
     let execute = |action: &Action| match action {
         Action::Inspect => Outcome::Inspected(one_layer.clone()),
-        Action::Verify(..) => Outcome::Verified {
+        Action::Verify(..) => Outcome::Verified(Verification {
             next_cluster: None,
             bytes: 1 << 20,
             damaged: [(3, 7)].into(),
-        },
+        }),
         Action::Repair(..) => Outcome::Repaired {
             clusters: 0,
             obsolete: 0,

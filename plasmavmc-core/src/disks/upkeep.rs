@@ -227,7 +227,7 @@ impl Owner {
             }
             _ => {}
         }
-        if !matches!(action, Action::ReleasePins | Action::Report(_)) {
+        if *action != Action::ReleasePins {
             self.round.files = None;
         }
         match outcome {

@@ -15,7 +15,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use plasmavmc_core::disks::compare::{DISCARDED, LOST};
-use plasmavmc_core::disks::{CLUSTER_BYTES, Checksums, Table};
+use plasmavmc_core::disks::{CLUSTER_BYTES, Checksums, Table, Verification};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
@@ -353,14 +353,6 @@ impl RepairPlan {
     }
 }
 
-/// The result of one step of a verification.
-#[derive(Debug)]
-pub struct Verified {
-    pub next_cluster: u64,
-    pub bytes: u64,
-    pub damaged: Checksums,
-}
-
 impl SealedLayer {
     /// `chain` is the layer and those below it.
     pub async fn open(
@@ -484,12 +476,13 @@ impl SealedLayer {
             .await
     }
 
-    /// Verifies some clusters from this one on. `None`: there are no more.
-    pub async fn verify(&mut self, table: &ChecksumTable, from: u64) -> io::Result<Option<Verified>> {
-        let mut entries = table.run_io(move |table| table.read_from(from)).await?;
-        let Some((last, _)) = entries.last().copied() else {
-            return Ok(None);
+    /// Verifies the next clusters. `progress` stays valid if this is cancelled.
+    pub async fn verify(&mut self, table: &ChecksumTable, progress: &mut Verification) -> io::Result<()> {
+        let mut entries = match progress.next_cluster {
+            Some(from) => table.run_io(move |table| table.read_from(from)).await?,
+            None => Vec::new(),
         };
+        let last = entries.last().copied();
         entries.retain(|(_, entry)| *entry != DISCARDED);
         entries.truncate(RUN_CLUSTERS);
         let mut damaged = Checksums::new();
@@ -507,11 +500,10 @@ impl SealedLayer {
                 }
             }
         }
-        Ok(Some(Verified {
-            next_cluster: entries.last().map_or(last, |(cluster, _)| *cluster) + 1,
-            bytes: entries.len() as u64 * CLUSTER_BYTES,
-            damaged,
-        }))
+        progress.next_cluster = entries.last().copied().or(last).map(|(cluster, _)| cluster + 1);
+        progress.damaged.extend(damaged);
+        progress.bytes += entries.len() as u64 * CLUSTER_BYTES;
+        Ok(())
     }
 }
 

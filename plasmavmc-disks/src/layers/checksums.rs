@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::disks::compare::{self, Comparison, DISCARDED, Verdict, Version};
-use plasmavmc_core::disks::{Checksums, Outcome, Urgency};
+use plasmavmc_core::disks::{Checksums, Urgency, Verification};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::snapshots::{self, scrub};
@@ -49,40 +49,6 @@ pub(crate) struct SealedLayers<'a> {
     disk: &'a Disk,
     /// What the paths of the tables begin with.
     tables: PathBuf,
-}
-
-/// How far the verification of a layer has come. It stays valid if that is interrupted.
-#[derive(Debug)]
-pub(super) struct Verification {
-    next_cluster: Option<u64>,
-    bytes: u64,
-    damaged: Checksums,
-}
-
-impl From<u64> for Verification {
-    fn from(cluster: u64) -> Self {
-        Self {
-            next_cluster: Some(cluster),
-            bytes: 0,
-            damaged: Checksums::new(),
-        }
-    }
-}
-
-impl From<Verification> for Outcome {
-    fn from(
-        Verification {
-            next_cluster,
-            bytes,
-            damaged,
-        }: Verification,
-    ) -> Self {
-        Self::Verified {
-            next_cluster,
-            bytes,
-            damaged,
-        }
-    }
 }
 
 /// Removes all other tables from the directories of these.
@@ -247,17 +213,13 @@ impl<'a> SealedLayers<'a> {
         }
         let mut layer = self.open(tag).await?;
         let (began, mut pacer) = (Instant::now(), Pacer::new(self.disks));
-        while let Some(from) = progress.next_cluster
-            && began.elapsed() < SLICE
-            && progress.damaged.len() < CLUSTERS_PER_REPAIR
+        while progress.next_cluster.is_some() && began.elapsed() < SLICE && progress.damaged.len() < CLUSTERS_PER_REPAIR
         {
-            let verified = layer.verify(&table, from).await?;
-            progress.next_cluster = verified.as_ref().map(|verified| verified.next_cluster);
-            let Some(verified) = verified else { break };
-            progress.bytes += verified.bytes;
-            progress.damaged.extend(verified.damaged);
+            let bytes_before = progress.bytes;
+            layer.verify(&table, progress).await?;
             if urgency == Urgency::Background {
-                sleep(Duration::from_secs_f64(verified.bytes as f64 / SCHEDULED_BYTES_PER_S)).await;
+                let bytes = progress.bytes - bytes_before;
+                sleep(Duration::from_secs_f64(bytes as f64 / SCHEDULED_BYTES_PER_S)).await;
             }
             pacer.pace().await;
         }
@@ -278,14 +240,16 @@ impl<'a> SealedLayers<'a> {
     ) -> Result<bool, DisksError> {
         for tag in tags {
             let has_table = self.table(&tag).run_io(ChecksumTable::state).await?.is_some();
-            let mut from = has_table.then_some(0);
-            while let Some(mut progress) = from.map(Verification::from) {
+            let mut progress = Verification {
+                next_cluster: has_table.then_some(0),
+                ..Verification::default()
+            };
+            while progress.next_cluster.is_some() {
                 self.verify(&tag, &mut progress, Urgency::Normal).await?;
                 if !progress.damaged.is_empty() {
                     return Ok(false);
                 }
-                on_progress(progress.bytes as usize);
-                from = progress.next_cluster;
+                on_progress(std::mem::take(&mut progress.bytes) as usize);
             }
         }
         Ok(true)

@@ -10,6 +10,7 @@ use std::time::Duration;
 use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::disks::{
     self, Action, Checksums, DiskFiles, Failure, LayerFile, LayerName, Merge, MergeStep, Outcome, Role, Urgency,
+    Verification,
 };
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::snapshots::tree::ACTIVE;
@@ -26,7 +27,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use crate::content::checksums::ChecksumTable;
-use crate::layers::checksums::{SealedLayers, Verification, remove_unused_tables};
+use crate::layers::checksums::{SealedLayers, remove_unused_tables};
 use crate::layers::seal::seal_chain;
 use crate::layers::stage::needed_tags;
 use crate::layers::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id, open_chains};
@@ -163,10 +164,14 @@ impl<'a> Round<'a> {
             }
             Action::Verify(layer, from, urgency) => {
                 let _slot = take_slot(&owners.scrub_slots, *urgency)?;
-                let (sealed, mut progress) = (self.sealed(&layer.disk).await?, Verification::from(*from));
+                let sealed = self.sealed(&layer.disk).await?;
+                let mut progress = Verification {
+                    next_cluster: Some(*from),
+                    ..Verification::default()
+                };
                 self.unless_needed(sealed.verify(&layer.tag, &mut progress, *urgency))
                     .await?;
-                return Ok(progress.into());
+                return Ok(Outcome::Verified(progress));
             }
             _ => {
                 for disk in files.sealable.iter().filter(|disk| files.paths.has_layers(disk)) {

@@ -230,11 +230,11 @@ impl KeeperStep<'_> {
                 };
                 let bytes = damaged.len() as u64 * BLOCK_BYTES;
                 damaged.retain(|block, entry| file.layers.read(&layer.tag, *block).checksum() != *entry);
-                return Some(Outcome::Verified {
+                return Some(Outcome::Verified(disks::Verification {
                     next_cluster: None,
                     bytes,
                     damaged,
-                });
+                }));
             }
             Action::Repair(layer, damaged, newer) => return self.repair(&layer.tag, damaged, newer),
             _ => {}
@@ -349,7 +349,8 @@ impl KeeperStep<'_> {
         if undecided > 0 {
             self.world.check_difference(self.site, self.vm);
         }
-        if let Some(change) = scrub::note_wrong_checksums(self.view, self.vm, self.host).filter(|_| !damaged.is_empty()) {
+        if let Some(change) = scrub::note_wrong_checksums(self.view, self.vm, self.host).filter(|_| !damaged.is_empty())
+        {
             self.propose(change);
         }
         let (table, entries) = self.file(self.site)?.layers.files.get_mut(tag)?.table.as_mut()?;
