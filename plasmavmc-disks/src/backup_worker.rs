@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_core::code::Code;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
@@ -15,6 +17,7 @@ use plasmavmc_types::Repository;
 use rustix::process::Resource;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use plasmavmc_backup_protocol::{Backup, BackupError, BackupManifest, MAX_PAYLOAD_BYTES, WorkerFrame, WorkerRequest};
@@ -42,11 +45,18 @@ pub struct BackupWorker {
 }
 
 impl BackupWorker {
+    pub async fn start(repository: &Repository, request: WorkerRequest) -> Result<Self, Rejection> {
+        let mut worker = Self::spawn().await.map_err(worker_error)?;
+        let request = WorkerFrame::Request(repository.clone(), request);
+        worker.send(&request, &[]).await?;
+        Ok(worker)
+    }
+
     /// Starts the program, which is beside this one.
-    pub async fn start(repository: &Repository, request: WorkerRequest) -> Result<Self, BackupError> {
+    async fn spawn() -> io::Result<Self> {
         let program = std::env::current_exe()?.with_file_name(WORKER_PROGRAM);
         if !program.is_file() {
-            return Err(BackupError::Worker(format!("{} is not installed", program.display())));
+            return Err(io::Error::other(format!("{} is not installed", program.display())));
         }
         let mut child = worker_command(&program)?
             .arg("worker")
@@ -59,24 +69,23 @@ impl BackupWorker {
             .await?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (input, output) = pipes.ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
-        let mut worker = Self {
+        Ok(Self {
             _child: child,
             input,
             output: BufReader::new(output),
-        };
-        worker
-            .send(&WorkerFrame::Request(repository.clone(), request), &[])
-            .await?;
-        Ok(worker)
+        })
     }
 
     /// Carries out a request without an answer.
-    pub async fn run_request(repository: &Repository, request: WorkerRequest) -> Result<(), BackupError> {
-        Self::start(repository, request).await?.wait_done().await
+    pub async fn run_request(repository: &Repository, request: WorkerRequest) -> Result<(), Rejection> {
+        match Self::start(repository, request).await?.receive_frame().await?.0 {
+            WorkerFrame::Done => Ok(()),
+            other => Err(unexpected_frame(&other)),
+        }
     }
 
     /// Waits while the worker is behind. If its target hangs, it ends, and this returns why.
-    pub async fn send(&mut self, frame: &WorkerFrame, data: &[u8]) -> Result<(), BackupError> {
+    pub async fn send(&mut self, frame: &WorkerFrame, data: &[u8]) -> Result<(), Rejection> {
         let written = async {
             self.input.write_all(&frame.encode_header(data)?).await?;
             self.input.write_all(data).await
@@ -87,47 +96,41 @@ impl BackupWorker {
             tokio::select! {
                 biased;
                 written = &mut written => if written.is_ok() { return Ok(()) } else { break },
-                filled = timeout(IDLE_TIMEOUT, self.output.fill_buf()) => drop(filled.map_err(|_| timeout_error())??),
+                filled = timeout(IDLE_TIMEOUT, self.output.fill_buf()) => {
+                    filled.map_err(timeout_error)?.map_err(worker_error)?;
+                }
             }
             if let (other, _) = read_frame(&mut self.output).await?
                 && other != WorkerFrame::Alive
             {
-                return Err(other.unexpected_error());
+                return Err(unexpected_frame(&other));
             }
         }
-        Err(receive_frame(&mut self.output).await?.0.unexpected_error())
+        Err(unexpected_frame(&receive_frame(&mut self.output).await?.0))
     }
 
-    pub async fn receive_frame(&mut self) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+    pub async fn receive_frame(&mut self) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
         receive_frame(&mut self.output).await
     }
 
-    /// Waits for the end of a request without an answer.
-    pub async fn wait_done(mut self) -> Result<(), BackupError> {
-        match self.receive_frame().await?.0 {
-            WorkerFrame::Done => Ok(()),
-            other => Err(other.unexpected_error()),
-        }
-    }
-
-    pub async fn read_backup_list(&mut self) -> Result<Vec<Backup>, BackupError> {
+    pub async fn read_backup_list(&mut self) -> Result<Vec<Backup>, Rejection> {
         match self.receive_frame().await?.0 {
             WorkerFrame::Backups(backups) => Ok(backups),
-            other => Err(other.unexpected_error()),
+            other => Err(unexpected_frame(&other)),
         }
     }
 
-    pub async fn read_sizes(&mut self) -> Result<BTreeMap<String, u64>, BackupError> {
+    pub async fn read_sizes(&mut self) -> Result<BTreeMap<String, u64>, Rejection> {
         match self.receive_frame().await?.0 {
             WorkerFrame::Sizes(sizes) => Ok(sizes),
-            other => Err(other.unexpected_error()),
+            other => Err(unexpected_frame(&other)),
         }
     }
 
     /// The first part of the answer to [`WorkerRequest::Read`].
-    pub async fn read_manifest(&mut self) -> Result<BackupManifest, BackupError> {
+    pub async fn read_manifest(&mut self) -> Result<BackupManifest, Rejection> {
         let backup = self.read_backup_list().await?.pop();
-        let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
+        let backup = backup.ok_or_else(|| unexpected_frame(&WorkerFrame::Done))?;
         let (sizes, mut files) = (self.read_sizes().await?, BTreeMap::new());
         let mut total_bytes = 0;
         for _ in 0..=MAX_MANIFEST_FILES {
@@ -137,29 +140,29 @@ impl BackupWorker {
                     files.insert(name, data);
                 }
                 (WorkerFrame::Done, _) => return Ok(BackupManifest { backup, sizes, files }),
-                (other, _) => return Err(other.unexpected_error()),
+                (other, _) => return Err(unexpected_frame(&other)),
             }
             if total_bytes > MAX_MANIFEST_BYTES {
                 break;
             }
         }
-        Err(BackupError::Damaged(format!(
+        Err(repository_error(BackupError::Damaged(format!(
             "beside its disks, the backup has more than {MAX_MANIFEST_FILES} files or {} MiB",
             MAX_MANIFEST_BYTES >> 20
-        )))
+        ))))
     }
 
     /// The next block and its offset, after [`WorkerRequest::ReadDisk`].
-    pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, BackupError> {
+    pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, Rejection> {
         match self.receive_frame().await? {
             (WorkerFrame::Block(start), data) => Ok(Some((start, data))),
             (WorkerFrame::Done, _) => Ok(None),
-            (other, _) => Err(other.unexpected_error()),
+            (other, _) => Err(unexpected_frame(&other)),
         }
     }
 
     /// Returns a whole chunk, after [`WorkerRequest::Serve`].
-    pub async fn read_chunk(&mut self, disk: &str, start: u64) -> Result<Vec<u8>, BackupError> {
+    pub async fn read_chunk(&mut self, disk: &str, start: u64) -> Result<Vec<u8>, Rejection> {
         self.send(
             &WorkerFrame::Chunk {
                 disk: disk.to_owned(),
@@ -169,17 +172,17 @@ impl BackupWorker {
         )
         .await?;
         let block = self.next_block().await?.filter(|(at, _)| *at == start);
-        let (_, mut data) = block.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
+        let (_, mut data) = block.ok_or_else(|| unexpected_frame(&WorkerFrame::Done))?;
         data.resize(plasmavmc_backup_protocol::CHUNK_BYTES as usize, 0);
         Ok(data)
     }
 
     /// Ends a [`WorkerRequest::Write`].
-    pub async fn finish_backup(mut self) -> Result<Backup, BackupError> {
+    pub async fn finish_backup(mut self) -> Result<Backup, Rejection> {
         self.send(&WorkerFrame::Done, &[]).await?;
         match self.receive_frame().await?.0 {
             WorkerFrame::Saved(backup) => Ok(backup),
-            other => Err(other.unexpected_error()),
+            other => Err(unexpected_frame(&other)),
         }
     }
 }
@@ -204,11 +207,33 @@ fn worker_command(program: &Path) -> io::Result<Command> {
     Ok(command)
 }
 
-fn timeout_error() -> BackupError {
-    BackupError::Worker(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
+pub fn repository_error(error: BackupError) -> Rejection {
+    let (code, reason) = match error {
+        BackupError::Address(_) | BackupError::NoRepository(_) => (Code::FailedPrecondition, "NO_REPOSITORY"),
+        BackupError::File(_) => (Code::FailedPrecondition, "FILE_UNREADABLE"),
+        BackupError::WrongKey => (Code::FailedPrecondition, "WRONG_KEY"),
+        BackupError::NoBackup(_) => (Code::NotFound, "BACKUP_NOT_FOUND"),
+        // Not "unavailable": clients would ask the next server, for the same target.
+        BackupError::Hangs(_) | BackupError::Target(_) => (Code::FailedPrecondition, "TARGET_FAILS"),
+        BackupError::Damaged(_) => (Code::FailedPrecondition, "REPOSITORY_DAMAGED"),
+        BackupError::Worker(_) => (Code::Internal, "WORKER_FAILED"),
+    };
+    rejection(code, reason, error.to_string())
 }
 
-async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+pub fn unexpected_frame(frame: &WorkerFrame) -> Rejection {
+    repository_error(frame.unexpected_error())
+}
+
+fn worker_error(cause: impl ToString) -> Rejection {
+    repository_error(BackupError::Worker(cause.to_string()))
+}
+
+fn timeout_error(_: Elapsed) -> Rejection {
+    worker_error(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
+}
+
+async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
     loop {
         match read_frame(output).await? {
             (WorkerFrame::Alive, _) => {}
@@ -217,7 +242,7 @@ async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFra
     }
 }
 
-async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
     let read = async {
         let line = answer::read_line(&mut *output, HEADER_LIMIT).await?.ok_or_else(|| {
             let limit_mb = memory_limit_mb();
@@ -229,8 +254,9 @@ async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerF
         output.read_exact(&mut data).await?;
         io::Result::Ok((frame, data))
     };
-    match timeout(IDLE_TIMEOUT, read).await.map_err(|_| timeout_error())?? {
-        (WorkerFrame::Failed(error), _) => Err(error),
+    let read = timeout(IDLE_TIMEOUT, read).await.map_err(timeout_error)?;
+    match read.map_err(worker_error)? {
+        (WorkerFrame::Failed(error), _) => Err(repository_error(error)),
         other => Ok(other),
     }
 }

@@ -109,8 +109,6 @@ pub enum DisksError {
     #[error(transparent)]
     Qmp(#[from] QmpError),
     #[error(transparent)]
-    Backup(#[from] plasmavmc_backup_protocol::BackupError),
-    #[error(transparent)]
     Store(#[from] StoreError),
     #[error("cannot read or write the disk files")]
     Io(#[from] io::Error),

@@ -7,13 +7,11 @@ use plasmavmc_api::ApiError;
 use plasmavmc_api::transfer::TransferStream;
 use plasmavmc_backup_protocol::{BackupError, FileEntry, WorkerFrame, WorkerRequest};
 use plasmavmc_core::code::Code;
-use plasmavmc_disks::backup_worker::BackupWorker;
+use plasmavmc_disks::backup_worker::{BackupWorker, repository_error, unexpected_frame};
 use plasmavmc_proto::api::{BackupFile, BrowseBackupRequest, BrowseBackupResponse};
 use plasmavmc_types::Repository;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-
-use super::{repository_error, start_backup_worker};
 
 /// Each worker holds the index of the repository in memory.
 static WORKERS: Semaphore = Semaphore::const_new(4);
@@ -32,18 +30,18 @@ pub async fn open(
             "too many files are being read from backups: try again when one is done",
         )
     })?;
-    let worker = start_backup_worker(repository, WorkerRequest::Browse { id, path, with_content }).await?;
+    let worker = BackupWorker::start(repository, WorkerRequest::Browse { id, path, with_content }).await?;
     let responses = stream::try_unfold((worker, permit), |(mut worker, permit)| async {
-        let response = next_response(&mut worker).await.map_err(repository_error)?;
+        let response = next_response(&mut worker).await?;
         Ok(response.map(|response| (response, (worker, permit))))
     });
     Ok(responses.boxed())
 }
 
-async fn next_response(worker: &mut BackupWorker) -> Result<Option<BrowseBackupResponse>, BackupError> {
-    let (frame, data) = timeout(FRAME_TIMEOUT, worker.receive_frame())
-        .await
-        .map_err(|_| BackupError::File("timed out: the file system may be damaged".to_owned()))??;
+async fn next_response(worker: &mut BackupWorker) -> Result<Option<BrowseBackupResponse>, ApiError> {
+    let late = |_| BackupError::File("timed out: the file system may be damaged".to_owned());
+    let received = timeout(FRAME_TIMEOUT, worker.receive_frame()).await;
+    let (frame, data) = received.map_err(late).map_err(repository_error)??;
     let file = match frame {
         WorkerFrame::Entry(FileEntry {
             name,
@@ -58,7 +56,7 @@ async fn next_response(worker: &mut BackupWorker) -> Result<Option<BrowseBackupR
         }),
         WorkerFrame::Block(_) => None,
         WorkerFrame::Done => return Ok(None),
-        other => return Err(other.unexpected_error()),
+        other => return Err(unexpected_frame(&other).into()),
     };
     Ok(Some(BrowseBackupResponse { file, data }))
 }

@@ -31,7 +31,6 @@ use tonic::Streaming;
 
 use crate::agent::pool_volumes::PoolVolumes;
 use crate::agent::{ConsoleHub, GuestAgentInstaller};
-use crate::operations::repository_error;
 use plasmavmc_api::images::ExpectedImage;
 use plasmavmc_api::{ApiError, Backend, LocalHost};
 use plasmavmc_disks::images::ImageManager;
@@ -159,27 +158,25 @@ impl LocalHost for LocalNode {
     }
 
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        let mut worker = start_backup_worker(repository, WorkerRequest::Create).await?;
-        worker.receive_frame().await.map_err(repository_error).map(drop)
+        Ok(BackupWorker::run_request(repository, WorkerRequest::Create).await?)
     }
 
     async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        let discarded = BackupWorker::run_request(repository, WorkerRequest::Discard).await;
-        discarded.map_err(repository_error)
+        Ok(BackupWorker::run_request(repository, WorkerRequest::Discard).await?)
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
         let owned = repository.clone();
         let list = async move {
-            let mut worker = start_backup_worker(&owned, WorkerRequest::List).await?;
-            worker.read_backup_list().await.map_err(repository_error)
+            let mut worker = BackupWorker::start(&owned, WorkerRequest::List).await?;
+            worker.read_backup_list().await.map_err(ApiError::from)
         };
         self.backup_listings.share(repository, list).await
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
-        let mut worker = start_backup_worker(repository, WorkerRequest::Read { id, with_disks: false }).await?;
-        worker.read_manifest().await.map_err(repository_error)
+        let mut worker = BackupWorker::start(repository, WorkerRequest::Read { id, with_disks: false }).await?;
+        worker.read_manifest().await.map_err(ApiError::from)
     }
 
     async fn browse_backup(
@@ -191,11 +188,6 @@ impl LocalHost for LocalNode {
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        let worker = start_backup_worker(repository, WorkerRequest::Delete { id }).await?;
-        worker.wait_done().await.map_err(repository_error)
+        Ok(BackupWorker::run_request(repository, WorkerRequest::Delete { id }).await?)
     }
-}
-
-async fn start_backup_worker(repository: &Repository, request: WorkerRequest) -> Result<BackupWorker, ApiError> {
-    BackupWorker::start(repository, request).await.map_err(repository_error)
 }

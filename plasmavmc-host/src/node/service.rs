@@ -40,7 +40,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::console::attach;
 use super::{LocalNode, authority, connect, guests, images, telemetry, upgrade, volumes};
 use crate::agent::migration;
-use crate::operations::{disks_error, repository_error, transfer};
+use crate::operations::{disks_error, transfer};
 
 /// The service that the API of every server calls, including this one.
 #[derive(Debug, Clone)]
@@ -154,7 +154,7 @@ impl Node for NodeService {
     async fn open_repository(&self, request: Request<OpenRepositoryRequest>) -> RpcResult<OpenRepositoryResponse> {
         let OpenRepositoryRequest { url, key, credentials } = request.into_inner();
         let opened = BackupWorker::run_request(&Repository { url, key, credentials }, WorkerRequest::Open).await;
-        opened.map_err(repository_error)?;
+        opened.map_err(ApiError::from)?;
         Ok(Response::new(OpenRepositoryResponse {}))
     }
 

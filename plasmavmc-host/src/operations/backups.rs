@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
-use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
+use plasmavmc_api::backups::{format_mib, settings, targets};
 use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
+use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::content::is_zero;
@@ -16,7 +17,7 @@ use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
 use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, ShortName, VmId};
 use tokio::time::timeout;
 
-use super::{DiskJob, repository_error};
+use super::DiskJob;
 
 /// How long a backup waits for a VM that starts or stops.
 const VM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,10 +45,8 @@ pub async fn write_backup(
     backend
         .wait_for(|view| (!backups::is_prune_running(view, target)).then_some(()))
         .await?;
-    let mut writer = BackupWorker::start(&repository, Ask::Write(new))
-        .await
-        .map_err(repository_error)?;
-    let before = writer.read_sizes().await.map_err(repository_error)?;
+    let mut writer = BackupWorker::start(&repository, Ask::Write(new)).await?;
+    let before = writer.read_sizes().await?;
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
@@ -55,13 +54,13 @@ pub async fn write_backup(
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     job.report_step(format!("uploading disks to {target}"), read_bytes);
     for (name, data) in files {
-        send_frame(&mut writer, WorkerFrame::File(name), &data).await?;
+        writer.send(&WorkerFrame::File(name), &data).await?;
     }
     for (name, reader, is_incremental) in readers {
-        send_frame(&mut writer, WorkerFrame::Disk { name, is_incremental }, &[]).await?;
+        writer.send(&WorkerFrame::Disk { name, is_incremental }, &[]).await?;
         send_blocks(job, reader, &mut writer).await?;
     }
-    let backup = writer.finish_backup().await.map_err(repository_error)?;
+    let backup = writer.finish_backup().await?;
     let volume = |(name, disk): (&String, &SealedDisk)| Some((name.clone(), disk.disk.own_volume()?));
     let last = LastBackup {
         id: backup.id.clone(),
@@ -113,10 +112,6 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: Stri
     messages.join("; ")
 }
 
-async fn send_frame(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) -> Result<(), ApiError> {
-    writer.send(&frame, data).await.map_err(repository_error)
-}
-
 async fn send_blocks(
     job: &DiskJob,
     mut reader: VerifiedReader,
@@ -125,14 +120,19 @@ async fn send_blocks(
     let mut pacer = Pacer::new(&job.disks);
     while let Some((start, block)) = reader.next_block().await? {
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
-        send_frame(writer, WorkerFrame::Block(start), data).await?;
+        writer.send(&WorkerFrame::Block(start), data).await?;
         job.add_progress(block.len());
         pacer.pace().await;
     }
     Ok(())
 }
 
-async fn expire_backups(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
+async fn expire_backups(
+    job: &DiskJob,
+    vm: VmId,
+    target: &ShortName,
+    plan: Option<&ShortName>,
+) -> Result<(), Rejection> {
     let expiry = job.with_view(|view| {
         // The next backup catches up.
         let plan = plan.filter(|_| !backups::live_restore::postpones_expiry(view, target));
@@ -146,8 +146,8 @@ async fn expire_backups(job: &DiskJob, vm: VmId, target: &ShortName, plan: Optio
     };
     job.report_step("deleting expired backups", 0);
     let expired = BackupWorker::run_request(&repository, request).await;
-    expired.map_err(repository_error).map_err(|error| {
+    expired.map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
-        rejection_error(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
+        rejection(Code::FailedPrecondition, "NOT_EXPIRED", message)
     })
 }

@@ -15,11 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt;
-use plasmavmc_api::backups::rejection_error;
 use plasmavmc_api::{ApiError, Backend};
-use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_core::backups as plans;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::host_lost_error;
 use plasmavmc_core::operations::replace::Replacement;
@@ -201,18 +198,4 @@ fn with_notes(outcome: &str, notes: impl IntoIterator<Item = String>) -> String 
 
 pub fn disks_error(error: DisksError) -> ApiError {
     ApiError::Rejected(error.into())
-}
-
-pub fn repository_error(error: BackupError) -> ApiError {
-    let (code, reason) = match error {
-        BackupError::Address(_) | BackupError::NoRepository(_) => (Code::FailedPrecondition, "NO_REPOSITORY"),
-        BackupError::File(_) => (Code::FailedPrecondition, "FILE_UNREADABLE"),
-        BackupError::WrongKey => (Code::FailedPrecondition, "WRONG_KEY"),
-        BackupError::NoBackup(_) => (Code::NotFound, "BACKUP_NOT_FOUND"),
-        // Not "unavailable": clients would ask the next server, for the same target.
-        BackupError::Hangs(_) | BackupError::Target(_) => (Code::FailedPrecondition, "TARGET_FAILS"),
-        BackupError::Damaged(_) => (Code::FailedPrecondition, "REPOSITORY_DAMAGED"),
-        BackupError::Worker(_) => (Code::Internal, "WORKER_FAILED"),
-    };
-    rejection_error(code, reason, error.to_string())
 }

@@ -8,7 +8,7 @@ use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{BackupTarget, OperationError, RepositoryTask, ShortName};
 
-use super::{DiskJob, repository_error};
+use super::DiskJob;
 
 pub async fn prune_or_check(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, OperationError> {
     let (request, done, problem_prefix) = match work {
@@ -34,9 +34,7 @@ pub async fn prune_or_check(job: &DiskJob, target: &ShortName, work: RepositoryT
     if work == RepositoryTask::Prune && job.with_view(|view| backups::is_backup_running(view, target)) {
         return Ok("postponed because a backup is in progress".to_owned());
     }
-    BackupWorker::run_request(&repository(job.backend(), target)?, request)
-        .await
-        .map_err(repository_error)?;
+    BackupWorker::run_request(&repository(job.backend(), target)?, request).await?;
     // A problem found by a check is cleared only by a check that is at least as thorough.
     let clear = |target: &mut BackupTarget| {
         if target.problem.starts_with(problem_prefix) {

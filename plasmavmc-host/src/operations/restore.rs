@@ -19,7 +19,7 @@ use plasmavmc_core::operations::replace::delete_predecessor;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_disks::backup_worker::BackupWorker;
+use plasmavmc_disks::backup_worker::{BackupWorker, unexpected_frame};
 use plasmavmc_disks::firmware::parts_of;
 use plasmavmc_disks::layers::{DisksError, StagedDisks};
 use plasmavmc_store::clock::wall_ms;
@@ -30,7 +30,7 @@ use plasmavmc_types::{
 use tokio::time::timeout;
 
 use super::replace::replace_disks;
-use super::{DiskJob, begin_lifecycle_operation, begin_vm_action, repository_error, with_notes};
+use super::{DiskJob, begin_lifecycle_operation, begin_vm_action, with_notes};
 
 /// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
@@ -57,8 +57,8 @@ async fn open_backup(
             with_disks: !is_live,
         },
     );
-    let mut reader = started.await.map_err(repository_error)?;
-    let mut saved = reader.read_manifest().await.map_err(repository_error)?;
+    let mut reader = started.await?;
+    let mut saved = reader.read_manifest().await?;
     saved.backup.vm = job.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
     if !is_live {
         return Ok((DiskData::Stream(Box::new(reader)), saved));
@@ -106,14 +106,14 @@ async fn stage_backup(
     job.report_step(format!("reading backup {id}"), saved.backup.data_bytes);
     let mut disk = String::new();
     loop {
-        match reader.receive_frame().await.map_err(repository_error)? {
+        match reader.receive_frame().await? {
             (WorkerFrame::Disk { name, .. }, _) => disk = name,
             (WorkerFrame::Block(start), data) => {
                 staging.write(&disk, start, &data).await?;
                 job.add_progress(data.len());
             }
             (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await.map(|()| None)?),
-            (other, _) => return Err(repository_error(other.unexpected_error()).into()),
+            (other, _) => return Err(unexpected_frame(&other).into()),
         }
     }
 }
