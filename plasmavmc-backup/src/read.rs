@@ -67,22 +67,14 @@ impl<'a> BackupTree<'a> {
         })
     }
 
-    pub fn send_blocks(&self, disk: &str, from: u64) -> Result<(), BackupError> {
+    fn send_blocks(&self, disk: &str, from: u64) -> Result<(), BackupError> {
         self.for_each_block(disk, |start, block| {
             if start >= from {
                 WorkerFrame::Block(start).send(&self.read_file(&block)?)?;
             }
             Ok(())
-        })
-    }
-
-    /// Answers requests for chunks until there is another frame.
-    pub fn serve_chunks(&self) -> Result<(), BackupError> {
-        let mut reader = ChunkReader::new(self);
-        while let WorkerFrame::Chunk { disk, start } = WorkerFrame::read(&mut std::io::stdin().lock())?.0 {
-            WorkerFrame::Block(start).send(&reader.read(&disk, start)?)?;
-        }
-        Ok(())
+        })?;
+        Ok(WorkerFrame::Done.send(&[])?)
     }
 
     /// What is in a directory; nothing if there is none.
@@ -177,23 +169,26 @@ impl<'a> ChunkReader<'a> {
     }
 }
 
-/// Sends a backup, except for the last frame. Every piece is authenticated when it is decrypted.
-pub fn send_backup(repository: &IndexedRepository, id: &str, with_disks: bool) -> Result<(), BackupError> {
+/// Sends all of a backup except its disks, and then what the server asks for. Every piece is authenticated when it is
+/// decrypted.
+pub fn serve_backup(repository: &IndexedRepository, id: &str) -> Result<(), BackupError> {
     let (snapshot, backup) = find_backup(repository, id)?;
     let files = BackupTree { repository, snapshot };
     let sizes = files.disk_sizes()?;
     WorkerFrame::Backups(vec![backup]).send(&[])?;
-    WorkerFrame::Sizes(sizes.clone()).send(&[])?;
+    WorkerFrame::Sizes(sizes).send(&[])?;
     for file in files.list_dir(&[METADATA_DIR])? {
         WorkerFrame::File(file.name.clone()).send(&files.read_file(&file)?)?;
     }
     WorkerFrame::Done.send(&[])?;
-    for name in sizes.into_keys().filter(|_| with_disks) {
-        let (disk, is_incremental) = (name.clone(), false);
-        WorkerFrame::Disk { name, is_incremental }.send(&[])?;
-        files.send_blocks(&disk, 0)?;
+    let mut chunks = ChunkReader::new(&files);
+    loop {
+        match WorkerFrame::read(&mut std::io::stdin().lock())?.0 {
+            WorkerFrame::Chunk { disk, start } => WorkerFrame::Block(start).send(&chunks.read(&disk, start)?)?,
+            WorkerFrame::Blocks { disk, from } => files.send_blocks(&disk, from)?,
+            other => return Err(other.unexpected_error()),
+        }
     }
-    Ok(())
 }
 
 /// The directory and the file of a block.

@@ -104,15 +104,7 @@ fn handle_request(
             backups.sort_by_key(|backup| backup.created_at_ms);
             return Ok(WorkerFrame::Backups(backups));
         }
-        WorkerRequest::Read { id, with_disks } => {
-            read::send_backup(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?
-        }
-        WorkerRequest::ReadDisk { id, disk, from } => {
-            read::BackupTree::find(&opened.to_indexed().map_err(from_rustic)?, &id)?.send_blocks(&disk, from)?
-        }
-        WorkerRequest::Serve { id } => {
-            read::BackupTree::find(&opened.to_indexed().map_err(from_rustic)?, &id)?.serve_chunks()?
-        }
+        WorkerRequest::Read { id } => read::serve_backup(&opened.to_indexed().map_err(from_rustic)?, &id)?,
         WorkerRequest::Browse { id, path, with_content } => {
             // The ext4 reader cannot borrow, and this process ends with its request.
             let repository = Box::leak(Box::new(opened.to_indexed().map_err(from_rustic)?));

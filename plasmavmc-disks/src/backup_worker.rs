@@ -127,8 +127,14 @@ impl BackupWorker {
         }
     }
 
-    /// The first part of the answer to [`WorkerRequest::Read`].
-    pub async fn read_manifest(&mut self) -> Result<BackupManifest, Rejection> {
+    /// Returns all of a backup except its disks, and a worker that reads those.
+    pub async fn open_backup(repository: &Repository, id: &str) -> Result<(Self, BackupManifest), Rejection> {
+        let mut worker = Self::start(repository, WorkerRequest::Read { id: id.to_owned() }).await?;
+        let manifest = worker.read_manifest().await?;
+        Ok((worker, manifest))
+    }
+
+    async fn read_manifest(&mut self) -> Result<BackupManifest, Rejection> {
         let backup = self.read_backup_list().await?.pop();
         let backup = backup.ok_or_else(|| unexpected_frame(&WorkerFrame::Done))?;
         let (sizes, mut files) = (self.read_sizes().await?, BTreeMap::new());
@@ -152,7 +158,13 @@ impl BackupWorker {
         ))))
     }
 
-    /// The next block and its offset, after [`WorkerRequest::ReadDisk`].
+    /// Asks for the blocks of a disk from this offset on, after [`Self::open_backup`].
+    pub async fn request_blocks(&mut self, disk: &str, from: u64) -> Result<(), Rejection> {
+        let disk = disk.to_owned();
+        self.send(&WorkerFrame::Blocks { disk, from }, &[]).await
+    }
+
+    /// The next block that was asked for, and its offset.
     pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, Rejection> {
         match self.receive_frame().await? {
             (WorkerFrame::Block(start), data) => Ok(Some((start, data))),
@@ -161,16 +173,10 @@ impl BackupWorker {
         }
     }
 
-    /// Returns a whole chunk, after [`WorkerRequest::Serve`].
+    /// Returns a whole chunk, after [`Self::open_backup`].
     pub async fn read_chunk(&mut self, disk: &str, start: u64) -> Result<Vec<u8>, Rejection> {
-        self.send(
-            &WorkerFrame::Chunk {
-                disk: disk.to_owned(),
-                start,
-            },
-            &[],
-        )
-        .await?;
+        let disk = disk.to_owned();
+        self.send(&WorkerFrame::Chunk { disk, start }, &[]).await?;
         let block = self.next_block().await?.filter(|(at, _)| *at == start);
         let (_, mut data) = block.ok_or_else(|| unexpected_frame(&WorkerFrame::Done))?;
         data.resize(plasmavmc_backup_protocol::CHUNK_BYTES as usize, 0);

@@ -26,19 +26,9 @@ pub enum WorkerRequest {
     Discard,
     /// Answered with [`WorkerFrame::Backups`], oldest first.
     List,
-    /// Answered with [`WorkerFrame::Backups`], [`WorkerFrame::Sizes`] and the files; then, if wanted, with the disks.
+    /// Answered with [`WorkerFrame::Backups`], [`WorkerFrame::Sizes`], the files and [`WorkerFrame::Done`]. Then the
+    /// worker answers each [`WorkerFrame::Chunk`] and [`WorkerFrame::Blocks`].
     Read {
-        id: String,
-        with_disks: bool,
-    },
-    /// Answered with the blocks of one disk, from this offset on.
-    ReadDisk {
-        id: String,
-        disk: String,
-        from: u64,
-    },
-    /// The worker answers each [`WorkerFrame::Chunk`] with a [`WorkerFrame::Block`].
-    Serve {
         id: String,
     },
     /// Answered with [`WorkerFrame::Entry`] for each file, and with the blocks of the content.
@@ -105,6 +95,11 @@ pub enum WorkerFrame {
     Chunk {
         disk: String,
         start: u64,
+    },
+    /// Asks for the blocks of a disk from this offset on. [`Self::Done`] follows the last one.
+    Blocks {
+        disk: String,
+        from: u64,
     },
     Entry(FileEntry),
     Saved(Backup),

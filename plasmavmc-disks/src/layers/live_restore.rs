@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::backup_worker::BackupWorker;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use plasmavmc_backup_protocol::{CHUNK_BYTES, WorkerRequest};
+use plasmavmc_backup_protocol::CHUNK_BYTES;
 use plasmavmc_core::backups::is_temporary_vm;
 use plasmavmc_core::operations::replace::pending_rename;
 use plasmavmc_core::snapshots;
@@ -139,14 +139,14 @@ impl Restorer {
         sleep(RETRY_INTERVAL).await;
     }
 
-    async fn start_worker(&self, request: WorkerRequest) -> Result<BackupWorker, DisksError> {
+    async fn start_worker(&self) -> Result<BackupWorker, DisksError> {
         let target = &self.record.target;
         let repository = self
             .disks
             .with_view(|view| Some(view.backup_targets.get(target)?.value.repository.clone()));
         let repository =
             repository.ok_or_else(|| DisksError::Peer(format!("backup target {target} was removed: add it again")))?;
-        Ok(BackupWorker::start(&repository, request).await?)
+        Ok(BackupWorker::open_backup(&repository, &self.record.backup).await?.0)
     }
 
     fn runtime_file(&self, name: &str) -> PathBuf {
@@ -214,12 +214,7 @@ impl Restorer {
         // A worker whose request fails or is cancelled is not used again.
         let mut worker = match reader.worker.take() {
             Some(worker) => worker,
-            None => {
-                self.start_worker(WorkerRequest::Serve {
-                    id: self.record.backup.clone(),
-                })
-                .await?
-            }
+            None => self.start_worker().await?,
         };
         let chunk = worker.read_chunk(disk, start).await?;
         reader.worker = Some(worker);
@@ -272,13 +267,8 @@ impl Restorer {
         let mut placed = paths.0.with_image_files(&disk.location, &part(saved), &[]);
         placed.restoring.clear();
         let mut writer = self.disks.disk_tools().resume_writer(disk, &placed, saved).await?;
-        let mut worker = self
-            .start_worker(WorkerRequest::ReadDisk {
-                id: self.record.backup.clone(),
-                disk: disk.name.to_string(),
-                from: saved,
-            })
-            .await?;
+        let mut worker = self.start_worker().await?;
+        worker.request_blocks(disk.name.as_str(), saved).await?;
         let mut pacer = Pacer::new(&self.disks);
         let mut saved_at = Instant::now();
         let mut unreported = 0;

@@ -175,8 +175,7 @@ impl LocalHost for LocalNode {
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
-        let mut worker = BackupWorker::start(repository, WorkerRequest::Read { id, with_disks: false }).await?;
-        worker.read_manifest().await.map_err(ApiError::from)
+        Ok(BackupWorker::open_backup(repository, &id).await?.1)
     }
 
     async fn browse_backup(

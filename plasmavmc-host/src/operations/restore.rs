@@ -10,7 +10,6 @@ use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, last_backup};
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{settings, targets};
 use plasmavmc_api::{ApiError, Backend};
-use plasmavmc_backup_protocol::{WorkerFrame, WorkerRequest};
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::code::Code;
@@ -19,9 +18,9 @@ use plasmavmc_core::operations::replace::delete_predecessor;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_disks::backup_worker::{BackupWorker, unexpected_frame};
+use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::firmware::parts_of;
-use plasmavmc_disks::layers::{DisksError, StagedDisks};
+use plasmavmc_disks::layers::DisksError;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, FirmwarePart, LiveRestore,
@@ -39,83 +38,68 @@ const COPY_NOTE: &str = "its disks are copied in the background, and it needs th
 /// A target, the id of a backup, and whether the restore is live.
 type BackupSource<'a> = (&'a ShortName, &'a str, bool);
 
-/// Where the data of the disks comes from.
-enum DiskData {
-    Stream(Box<BackupWorker>),
-    Live(LiveRestore),
+/// Reads the disks of a backup: before their VM starts, or with `is_live` while it runs.
+struct DiskSource {
+    target: ShortName,
+    is_live: bool,
+    reader: BackupWorker,
 }
 
 async fn open_backup(
     job: &DiskJob,
     (target, id, is_live): BackupSource<'_>,
-) -> Result<(DiskData, BackupManifest), ApiError> {
+) -> Result<(DiskSource, BackupManifest), ApiError> {
     let repository = targets::repository(job.backend(), target)?;
-    let started = BackupWorker::start(
-        &repository,
-        WorkerRequest::Read {
-            id: id.to_owned(),
-            with_disks: !is_live,
-        },
-    );
-    let mut reader = started.await?;
-    let mut saved = reader.read_manifest().await?;
+    let (reader, mut saved) = BackupWorker::open_backup(&repository, id).await?;
     saved.backup.vm = job.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
-    if !is_live {
-        return Ok((DiskData::Stream(Box::new(reader)), saved));
-    }
-    let restore = LiveRestore {
-        job: job.id,
-        target: target.clone(),
-        backup: saved.backup.id.clone(),
-        sizes: saved.sizes.clone(),
-        data_bytes: saved.backup.data_bytes,
-        copied_bytes: 0,
-        problem: None,
-    };
-    Ok((DiskData::Live(restore), saved))
+    let target = target.clone();
+    Ok((
+        DiskSource {
+            target,
+            is_live,
+            reader,
+        },
+        saved,
+    ))
 }
 
-/// Stages the disks and the firmware state of a backup next to those of a VM.
+/// Stages the disks and the firmware state of a backup next to those of a VM. Returns what is left to copy.
 async fn stage_backup(
     job: &DiskJob,
-    (mut data, saved): (DiskData, &BackupManifest),
-    vm: (VmId, &VmSpec),
-    mut needed_bytes: u64,
+    (mut source, saved): (DiskSource, &BackupManifest),
+    (vm, spec): (VmId, &VmSpec),
+    is_temporary: bool,
 ) -> Result<Option<LiveRestore>, OperationError> {
     // An RBD image cannot be an overlay on a backup, so it is written first.
-    if let DiskData::Live(restore) = &data
-        && job.with_view(|view| {
-            vm.1.own_pools()
-                .iter()
-                .any(|pool| !view.pool_capabilities(pool).has_layers)
-        })
-    {
-        (data, _) = open_backup(job, (&restore.target, &restore.backup, false)).await?;
-        needed_bytes = saved.backup.data_bytes;
-    }
+    let (pools, backup) = (spec.own_pools(), &saved.backup);
+    let has_layers = job.with_view(|view| pools.iter().all(|pool| view.pool_capabilities(pool).has_layers));
+    let is_live = source.is_live && has_layers;
+    let needed_bytes = if is_live && is_temporary { 0 } else { backup.data_bytes };
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
-    let mut staging: StagedDisks = job
+    let mut staging = job
         .disks
-        .stage_empty_disks(vm, job.id, is_saved, needed_bytes, matches!(data, DiskData::Live(_)))
+        .stage_empty_disks((vm, spec), job.id, is_saved, needed_bytes, is_live)
         .await?;
-    let mut reader = match data {
-        DiskData::Stream(reader) => reader,
-        DiskData::Live(restore) => return Ok(staging.finish(saved.files.clone()).await.map(|()| Some(restore))?),
-    };
-    let id = &saved.backup.id[..SHORT_ID_LEN];
-    job.report_step(format!("reading backup {id}"), saved.backup.data_bytes);
-    let mut disk = String::new();
-    loop {
-        match reader.receive_frame().await? {
-            (WorkerFrame::Disk { name, .. }, _) => disk = name,
-            (WorkerFrame::Block(start), data) => {
-                staging.write(&disk, start, &data).await?;
+    if !is_live {
+        job.report_step(format!("reading backup {:.8}", backup.id), backup.data_bytes);
+        for disk in saved.sizes.keys() {
+            source.reader.request_blocks(disk, 0).await?;
+            while let Some((start, data)) = source.reader.next_block().await? {
+                staging.write(disk, start, &data).await?;
                 job.add_progress(data.len());
             }
-            (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await.map(|()| None)?),
-            (other, _) => return Err(unexpected_frame(&other).into()),
         }
     }
+    staging.finish(saved.files.clone()).await?;
+    Ok(is_live.then(|| LiveRestore {
+        job: job.id,
+        target: source.target,
+        backup: backup.id.clone(),
+        sizes: saved.sizes.clone(),
+        data_bytes: backup.data_bytes,
+        copied_bytes: 0,
+        problem: None,
+    }))
 }
 
 pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, OperationError> {
@@ -124,7 +108,7 @@ pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>)
         let vm_disks = VmDisks::for_vm(view, vm)?;
         check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
-    let live = stage_backup(job, (reader, &saved), (vm, &spec), saved.backup.data_bytes).await?;
+    let live = stage_backup(job, (reader, &saved), (vm, &spec), false).await?;
     let note = live.as_ref().map(|_| COPY_NOTE.to_owned());
     let started = replace_disks(job, vm, live).await?;
     let newer = spec
@@ -162,7 +146,7 @@ pub async fn create_vm(
 /// Makes a VM from a backup. Returns what is different about it.
 async fn create_vm_from_backup(
     job: &DiskJob,
-    opened: (DiskData, &BackupManifest),
+    opened: (DiskSource, &BackupManifest),
     mut vm: VmRestore<'_>,
     start: bool,
 ) -> Result<Vec<String>, OperationError> {
@@ -172,15 +156,9 @@ async fn create_vm_from_backup(
     // The only host with an image may be dead. A backup has all data of its disks.
     vm.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
     let (first, mut notes) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
-    let is_copied = !plasmavmc_core::backups::is_temporary_vm(&first);
-    let live = stage_backup(
-        job,
-        opened,
-        (vm.id, first.spec()),
-        if is_copied { saved.backup.data_bytes } else { 0 },
-    )
-    .await?;
-    notes.extend((is_copied && live.is_some()).then(|| COPY_NOTE.to_owned()));
+    let is_temporary = plasmavmc_core::backups::is_temporary_vm(&first);
+    let live = stage_backup(job, opened, (vm.id, first.spec()), is_temporary).await?;
+    notes.extend((live.is_some() && !is_temporary).then(|| COPY_NOTE.to_owned()));
     if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
         begin_lifecycle_operation(backend, |view, ages, id, now_ms| {
             delete_predecessor(view, ages, old, id, now_ms)
