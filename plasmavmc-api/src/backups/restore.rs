@@ -24,7 +24,6 @@ use uuid::Uuid;
 
 use super::{failed_precondition, format_mib, jobs, rejection_error, settings, targets};
 use crate::requests::IdempotencyKey;
-use crate::vms::vm_record;
 use crate::{ApiError, Backend, LocalHost, find_optional_host};
 
 /// The metadata of a backup, without disk contents.
@@ -68,42 +67,42 @@ pub fn new_vm_record(
 }
 
 /// Parameters for restoring a backup as a new VM.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct VmRestore<'a> {
-    pub id: VmId,
+    id: VmId,
     name: &'a VmName,
     purpose: RestoreMode,
     /// The VM that it replaces.
-    pub predecessor: Option<&'a ReplacedVm>,
+    pub predecessor: Option<ReplacedVm>,
     /// Whether its disks and drives may use images of the cluster.
     pub uses_images: bool,
     /// Whether it starts as soon as it is restored.
-    starts: bool,
+    pub starts: bool,
 }
 
 impl<'a> VmRestore<'a> {
-    pub fn new((id, name): (VmId, &'a VmName), purpose: RestoreMode) -> Self {
+    /// What `work` makes of a backup of the VM `saved_vm`.
+    pub fn new(view: &ClusterView, (id, name): (VmId, &'a VmName), work: &DiskTask, saved_vm: VmId) -> Self {
+        let succeeds = matches!(work, DiskTask::Recreate { succeeds: true, .. });
+        let (purpose, starts) = match work {
+            DiskTask::Recreate { start, .. } if succeeds || id == saved_vm => (RestoreMode::Original, *start),
+            DiskTask::Recreate { start, .. } => (RestoreMode::Copy, *start),
+            DiskTask::Open { .. } => (RestoreMode::Open, true),
+            _ => (RestoreMode::Test, true),
+        };
         Self {
             id,
             name,
             purpose,
-            predecessor: None,
+            predecessor: succeeds.then(|| ReplacedVm::from_view(view, saved_vm)),
             uses_images: true,
-            starts: false,
+            starts,
         }
-    }
-
-    pub fn with_predecessor(self, predecessor: Option<&'a ReplacedVm>) -> Self {
-        Self { predecessor, ..self }
-    }
-
-    pub fn with_start(self, starts: bool) -> Self {
-        Self { starts, ..self }
     }
 
     /// The record of the restored VM, and notes on how it differs from the backup.
     pub fn build_vm_record(
-        self,
+        &self,
         view: &ClusterView,
         saved: &BackupManifest,
     ) -> Result<(VmRecord, Vec<String>), ApiError> {
@@ -119,7 +118,8 @@ impl<'a> VmRestore<'a> {
         restored::check_name_free(&view, self.name)?;
         check_not_planned(&Scope::All, &view, self.name.as_str())?;
         let old = settings::backed_up_vm_record(saved)?;
-        let spec = match self.predecessor {
+        let predecessor = self.predecessor.as_ref();
+        let spec = match predecessor {
             Some(predecessor) => predecessor.successor_spec(old.spec())?,
             None => old.spec().clone(),
         };
@@ -127,7 +127,7 @@ impl<'a> VmRestore<'a> {
         let mut adapted = restored::adapt_spec(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
         if !adapted.spec.nics.is_empty() {
             let networks = settings::backed_up_networks(saved)?;
-            let notes = restored::check_vm_encryption(&view, &networks, &adapted.spec, self.predecessor, self.starts)?;
+            let notes = restored::check_vm_encryption(&view, &networks, &adapted.spec, predecessor, self.starts)?;
             adapted.notes.extend(notes);
         }
         let number = (self.purpose == RestoreMode::Original).then_some(old.number());
@@ -140,9 +140,9 @@ impl<'a> VmRestore<'a> {
     }
 
     /// The VM that has to be deleted, because this one gets its name and addresses.
-    pub fn vm_to_delete(self, view: &ClusterView) -> Option<&VmRecord> {
-        let record = &view.vms.get(&self.predecessor?.id)?.record.as_ref()?.value;
-        (!record.is_deleted()).then_some(record)
+    pub fn vm_to_delete<'v>(&self, view: &'v ClusterView) -> Option<&'v VmRecord> {
+        let record = view.vm_record(self.predecessor.as_ref()?.id);
+        record.filter(|record| !record.is_deleted())
     }
 }
 
@@ -180,12 +180,11 @@ pub async fn begin_restore(
     let heartbeat_ages = backend.read_with_heartbeats(|_, heartbeat_ages| heartbeat_ages.clone());
     let choose = |view: &ClusterView| {
         let (target, backup, old_id) = (target.clone(), saved.backup.id.clone(), saved.backup.vm);
-        let (vm, name, purpose) = match vm_record(view, old_id).ok() {
-            _ if request.temporary => (new_id, VmName::new(request.new_name.as_str())?, RestoreMode::Open),
-            _ if !request.new_name.is_empty() => (new_id, VmName::new(request.new_name.as_str())?, RestoreMode::Copy),
-            None => (old_id, VmName::new(saved.backup.name.as_str())?, RestoreMode::Original),
+        let (vm, name) = match view.vm_record(old_id) {
+            _ if !request.new_name.is_empty() => (new_id, request.new_name.as_str()),
+            None => (old_id, saved.backup.name.as_str()),
             // Its id is taken until its host has confirmed the deletion.
-            Some(old) if old.is_deleted() => (new_id, VmName::new(saved.backup.name.as_str())?, RestoreMode::Original),
+            Some(old) if old.is_deleted() => (new_id, saved.backup.name.as_str()),
             Some(old) => {
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
@@ -201,28 +200,21 @@ pub async fn begin_restore(
                     }
                     return Ok((jobs::disk_task(view, old_id, work)?, backend.host));
                 }
-                (new_id, old.spec().name.clone(), RestoreMode::Original)
+                (new_id, old.spec().name.as_str())
             }
         };
-        let (start, succeeds) = (
-            request.start || request.live,
-            purpose == RestoreMode::Original && vm != old_id,
-        );
-        let work = match purpose {
-            RestoreMode::Open => DiskTask::Open { target, backup },
-            _ => DiskTask::Recreate {
+        let name = VmName::new(name)?;
+        let work = match request.temporary {
+            true => DiskTask::Open { target, backup },
+            false => DiskTask::Recreate {
                 target,
                 backup,
-                start,
-                succeeds,
+                start: request.start || request.live,
+                succeeds: request.new_name.is_empty() && vm != old_id,
                 is_live: request.live,
             },
         };
-        let predecessor = succeeds.then(|| ReplacedVm::from_view(view, old_id));
-        let (record, _) = VmRestore::new((vm, &name), purpose)
-            .with_predecessor(predecessor.as_ref())
-            .with_start(start)
-            .build_vm_record(view, &saved)?;
+        let (record, _) = VmRestore::new(view, (vm, &name), &work, old_id).build_vm_record(view, &saved)?;
         let only = find_optional_host(view, &request.host)?;
         let host = restored::choose_host(view, &heartbeat_ages, &record, only)?;
         Ok((Task::Disks { vm, name, work }, host))

@@ -1,9 +1,8 @@
 //! Backup targets and plans, without a repository.
 
-use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Entry, Transaction, samples};
-use plasmavmc_types::{Backup, BackupManifest, BackupTarget, Repository, UserName};
+use plasmavmc_types::{Backup, BackupManifest, BackupTarget, DiskTask, Repository, UserName};
 
 use super::networks::{plugged, private};
 use super::*;
@@ -117,23 +116,31 @@ async fn a_vm_whose_network_is_no_longer_encrypted_is_restored_only_stopped_and_
     };
     let encrypted = with_network(true, None).await.cache.read(|view| view.clone());
     let plain = with_network(false, None).await.cache.read(|view| view.clone());
-    let warns = |view: &ClusterView, vm: VmRestore<'_>| {
-        let (_, notes) = vm.build_vm_record(view, &saved).unwrap();
+    // The VM that a restore succeeds is found in the old cluster.
+    let restore = |view: &ClusterView, work: DiskTask| {
+        VmRestore::new(&old, (id, &spec.name), &work, id).build_vm_record(view, &saved)
+    };
+    let warns = |view: &ClusterView, work: DiskTask| {
+        let (_, notes) = restore(view, work).unwrap();
         notes.iter().any(|note| note.contains("network inner is encrypted"))
     };
+    let recreate = |start, succeeds| DiskTask::Recreate {
+        target: samples::short_name("nas"),
+        backup: saved.backup.id.clone(),
+        start,
+        succeeds,
+        is_live: false,
+    };
 
-    let stopped = VmRestore::new((id, &spec.name), RestoreMode::Original);
-    let started = stopped.with_start(true);
-    assert!(!warns(&encrypted, started));
-    assert!(warns(&plain, stopped));
-    let refused = started.build_vm_record(&plain, &saved);
+    assert!(!warns(&encrypted, recreate(true, false)));
+    assert!(warns(&plain, recreate(false, false)));
+    let refused = restore(&plain, recreate(true, false));
     check(refused, Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", "VM db");
 
     // Neither of these gets the cards of the backup.
-    let temporary = VmRestore::new((id, &spec.name), RestoreMode::Open);
-    assert!(!warns(&plain, temporary.with_start(true)));
-    let replaced = ReplacedVm::from_view(&old, id);
-    assert!(!warns(&plain, started.with_predecessor(Some(&replaced))));
+    let (target, backup) = (samples::short_name("nas"), saved.backup.id.clone());
+    assert!(!warns(&plain, DiskTask::Open { target, backup }));
+    assert!(!warns(&plain, recreate(true, true)));
 }
 
 #[tokio::test(start_paused = true)]

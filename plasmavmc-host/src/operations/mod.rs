@@ -173,12 +173,11 @@ async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, OperationErr
             DiskTask::Recreate {
                 target,
                 backup,
-                start,
-                succeeds,
                 is_live,
-            } => restore::restore_as_new_vm(job, (*vm, name), (target, backup, *is_live), *start, *succeeds).await,
+                ..
+            } => restore::restore_as_new_vm(job, (*vm, name), work, (target, backup, *is_live)).await,
             DiskTask::Open { target, backup } => {
-                restore::restore_as_temporary_vm(job, (*vm, name), (target, backup)).await
+                restore::restore_as_new_vm(job, (*vm, name), work, (target, backup, true)).await
             }
             DiskTask::Move { .. } => disk_move::run(job, *vm).await,
             DiskTask::Scrub => scrub::run(job, *vm).await,

@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, last_backup};
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{settings, targets};
-use plasmavmc_api::{ApiError, Backend};
-use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
+use plasmavmc_core::backups::restored::{self, ReplacedVm};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::replace::delete_predecessor;
@@ -23,7 +22,7 @@ use plasmavmc_disks::firmware::parts_of;
 use plasmavmc_disks::layers::DisksError;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, FirmwarePart, LiveRestore,
+    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, DiskTask, FirmwarePart, LiveRestore,
     ObservedState, OperationError, OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
@@ -52,15 +51,12 @@ async fn open_backup(
     let repository = targets::repository(job.backend(), target)?;
     let (reader, mut saved) = BackupWorker::open_backup(&repository, id).await?;
     saved.backup.vm = job.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
-    let target = target.clone();
-    Ok((
-        DiskSource {
-            target,
-            is_live,
-            reader,
-        },
-        saved,
-    ))
+    let source = DiskSource {
+        target: target.clone(),
+        is_live,
+        reader,
+    };
+    Ok((source, saved))
 }
 
 /// Stages the disks and the firmware state of a backup next to those of a VM. Returns what is left to copy.
@@ -103,12 +99,12 @@ async fn stage_backup(
 }
 
 pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, OperationError> {
-    let (reader, saved) = open_backup(job, source).await?;
+    let (source, saved) = open_backup(job, source).await?;
     let spec = job.with_view(|view| {
         let vm_disks = VmDisks::for_vm(view, vm)?;
         check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
-    let live = stage_backup(job, (reader, &saved), (vm, &spec), false).await?;
+    let live = stage_backup(job, (source, &saved), (vm, &spec), false).await?;
     let note = live.as_ref().map(|_| COPY_NOTE.to_owned());
     let started = replace_disks(job, vm, live).await?;
     let newer = spec
@@ -118,27 +114,30 @@ pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>)
     Ok(with_notes(&started, newer.chain(note)))
 }
 
-/// Stores a new VM whose disks the job has prepared on this host.
+/// Stores a new VM whose disks the job has prepared on this host, for the record `staged`. The `record` is made anew,
+/// because addresses and numbers may have been taken meanwhile.
 pub async fn create_vm(
     job: &DiskJob,
+    staged: &VmRecord,
     start: bool,
     predecessor: Option<&ReplacedVm>,
     live: Option<LiveRestore>,
     firmware: &BTreeSet<FirmwarePart>,
-    record: impl Fn(&ClusterView) -> Result<VmRecord, OperationError> + Send + Sync,
+    record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), OperationError> {
-    let (backend, vm) = (job.backend(), job.with_view(&record)?.id());
-    let staged_by = (backend.host, job.id);
+    let staged_by = (job.backend().host, job.id);
     job.commit(|view| {
-        Ok(
-            restored::create_restored_vm(view, record(view)?, staged_by, predecessor, live.clone(), firmware)
-                .map_err(ApiError::from)?,
-        )
+        let record = record(view)?;
+        if record.spec().disks != staged.spec().disks {
+            return Err(DisksError::VmInTransition.into());
+        }
+        let write = restored::create_restored_vm(view, record, staged_by, predecessor, live.clone(), firmware);
+        Ok(write.map_err(ApiError::from)?)
     })
     .await?;
-    job.disks.finish_replacement(vm).await?;
+    job.disks.finish_replacement(staged.id()).await?;
     if start {
-        begin_vm_action(backend, VmAction::new(vm, OperationKind::Start)).await?;
+        begin_vm_action(job.backend(), VmAction::new(staged.id(), OperationKind::Start)).await?;
     }
     Ok(())
 }
@@ -146,67 +145,45 @@ pub async fn create_vm(
 /// Makes a VM from a backup. Returns what is different about it.
 async fn create_vm_from_backup(
     job: &DiskJob,
-    opened: (DiskSource, &BackupManifest),
-    mut vm: VmRestore<'_>,
-    start: bool,
+    (source, saved): (DiskSource, &BackupManifest),
+    vm: (VmId, &VmName),
+    work: &DiskTask,
 ) -> Result<Vec<String>, OperationError> {
-    let (backend, saved): (&Backend, &BackupManifest) = (job.backend(), opened.1);
-    let (with_images, _) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
+    let backend = job.backend();
+    let mut new = job.with_view(|view| VmRestore::new(view, vm, work, saved.backup.vm));
+    let (with_images, _) = job.with_view(|view| new.build_vm_record(view, saved))?;
     backend.read_with_heartbeats(|view, heard| restored::choose_host(view, heard, &with_images, Some(backend.host)))?;
     // The only host with an image may be dead. A backup has all data of its disks.
-    vm.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
-    let (first, mut notes) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
-    let is_temporary = plasmavmc_core::backups::is_temporary_vm(&first);
-    let live = stage_backup(job, opened, (vm.id, first.spec()), is_temporary).await?;
+    new.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
+    let (staged, mut notes) = job.with_view(|view| new.build_vm_record(view, saved))?;
+    let is_temporary = plasmavmc_core::backups::is_temporary_vm(&staged);
+    let live = stage_backup(job, (source, saved), (staged.id(), staged.spec()), is_temporary).await?;
     notes.extend((live.is_some() && !is_temporary).then(|| COPY_NOTE.to_owned()));
-    if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
+    if let Some(old) = job.with_view(|view| new.vm_to_delete(view).map(VmRecord::id)) {
         begin_lifecycle_operation(backend, |view, ages, id, now_ms| {
             delete_predecessor(view, ages, old, id, now_ms)
         })
         .await?;
     }
-    // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
-    let record = |view: &ClusterView| {
-        let (record, _) = vm.build_vm_record(view, saved)?;
-        (record.spec().disks == first.spec().disks)
-            .then_some(record)
-            .ok_or_else(|| DisksError::VmInTransition.into())
-    };
-    create_vm(job, start, vm.predecessor, live, &parts_of(&saved.files), record)
-        .await
-        .map(|()| notes)
+    let record = |view: &ClusterView| new.build_vm_record(view, saved).map(|(record, _)| record);
+    let (predecessor, firmware) = (new.predecessor.as_ref(), parts_of(&saved.files));
+    create_vm(job, &staged, new.starts, predecessor, live, &firmware, record).await?;
+    Ok(notes)
 }
 
 pub async fn restore_as_new_vm(
     job: &DiskJob,
     vm: (VmId, &VmName),
+    work: &DiskTask,
     source: BackupSource<'_>,
-    start: bool,
-    succeeds: bool,
 ) -> Result<String, OperationError> {
-    let (reader, saved) = open_backup(job, source).await?;
-    let purpose = if succeeds || saved.backup.vm == vm.0 {
-        RestoreMode::Original
-    } else {
-        RestoreMode::Copy
+    let (source, saved) = open_backup(job, source).await?;
+    let notes = create_vm_from_backup(job, (source, &saved), vm, work).await?;
+    let outcome = match work {
+        DiskTask::Open { .. } => "the VM is starting without a network and will be deleted after a day",
+        DiskTask::Recreate { start: true, .. } => "the VM is starting",
+        _ => "the VM remains stopped",
     };
-    let predecessor = succeeds.then(|| job.with_view(|view| ReplacedVm::from_view(view, saved.backup.vm)));
-    let new = VmRestore::new(vm, purpose).with_predecessor(predecessor.as_ref());
-    let notes = create_vm_from_backup(job, (reader, &saved), new.with_start(start), start).await?;
-    match start {
-        true => Ok(with_notes("the VM is starting", notes)),
-        false => Ok(with_notes("the VM remains stopped", notes)),
-    }
-}
-
-pub async fn restore_as_temporary_vm(
-    job: &DiskJob,
-    vm: (VmId, &VmName),
-    (target, backup): (&ShortName, &str),
-) -> Result<String, OperationError> {
-    let (reader, saved) = open_backup(job, (target, backup, true)).await?;
-    let notes = create_vm_from_backup(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
-    let outcome = "the VM is starting without a network and will be deleted after a day";
     Ok(with_notes(outcome, notes))
 }
 
@@ -215,7 +192,7 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let backend = job.backend();
     let failed = |why: String| Code::FailedPrecondition.error("NOT_BOOTED", why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
-    let (reader, saved) = open_backup(job, (target, &last.id, true)).await?;
+    let (source, saved) = open_backup(job, (target, &last.id, true)).await?;
     if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {
         return Err(failed(
             "the VM has no guest agent, which is required to verify that it boots".to_owned(),
@@ -224,8 +201,8 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let copy = VmId::from_uuid(job.id.as_uuid());
     let name =
         VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN])).map_err(ApiError::from)?;
-    let new = VmRestore::new((copy, &name), RestoreMode::Test);
-    create_vm_from_backup(job, (reader, &saved), new, true).await?;
+    let work = DiskTask::Test { target: target.clone() };
+    create_vm_from_backup(job, (source, &saved), (copy, &name), &work).await?;
     job.report_step(format!("booting the backup as VM {name} without a network"), 0);
     let outcome = |view: &ClusterView| {
         let Some(known) = view.vms.get(&copy) else {

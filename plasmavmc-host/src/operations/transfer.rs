@@ -12,7 +12,7 @@ use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::content::is_zero;
 use plasmavmc_disks::firmware::{UEFI_VARS, parts_of};
-use plasmavmc_disks::layers::{DiskManager, DisksError};
+use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_types::{DiskTask, OperationError, Task, VmId};
 use tokio::sync::mpsc;
@@ -79,10 +79,10 @@ async fn receive_disks(
     responses: &ResponseSender<ImportVmResponse>,
 ) -> Result<String, OperationError> {
     let admit = |view: &ClusterView| admit_import(view, voters, vm, &first);
-    let spec = job.with_view(admit)?.spec().clone();
+    let staged = job.with_view(admit)?;
     let mut staging = job
         .disks
-        .stage_empty_disks((vm, &spec), job.id, |_| true, 0, false)
+        .stage_empty_disks((vm, staged.spec()), job.id, |_| true, 0, false)
         .await?;
     job.report_step("receiving disks", 0);
     let (mut message, mut files, mut received_bytes) = (first.clone(), BTreeMap::new(), 0);
@@ -108,13 +108,7 @@ async fn receive_disks(
     let firmware = parts_of(&files);
     staging.finish(files).await?;
     let start = first.vm.as_ref().is_some_and(|vm| !vm.powered_off);
-    let record = |view: &ClusterView| {
-        let record = admit(view)?;
-        (record.spec().disks == spec.disks)
-            .then_some(record)
-            .ok_or_else(|| DisksError::VmInTransition.into())
-    };
-    create_vm(job, start, None, None, &firmware, record).await?;
+    create_vm(job, &staged, start, None, None, &firmware, admit).await?;
     Ok(format!("{} received", format_mib(received_bytes)))
 }
 
