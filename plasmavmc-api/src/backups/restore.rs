@@ -1,7 +1,7 @@
 //! RestoreBackup: which VM a backup becomes, and on which host.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::restored;
@@ -17,8 +17,7 @@ use plasmavmc_proto::api::RestoreBackupRequest;
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
-    BackupManifest, BackupState, DesiredPower, DiskTask, LastBackup, ShortName, Task, VmId, VmName, VmNumber, VmRecord,
-    VmRecordFields, VmSpec,
+    BackupManifest, DesiredPower, DiskTask, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordFields, VmSpec,
 };
 use uuid::Uuid;
 
@@ -265,13 +264,4 @@ fn host_status(view: &ClusterView, vm: VmId) -> (String, bool) {
     let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
     let name = host.map(|host| view.host_name(host)).unwrap_or_default();
     (name, session.is_some_and(|session| session.value.is_open()))
-}
-
-pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<LastBackup, ApiError> {
-    let mut states: BTreeMap<ShortName, BackupState> = snapshots::restore_points(view, vm).backups;
-    states.remove(target).and_then(|state| state.last).ok_or_else(|| {
-        let vm = view.vm_name(vm);
-        let message = format!("VM {vm} has no backup in {target} yet: create one first");
-        failed_precondition("BACKUP_NOT_FOUND", message)
-    })
 }

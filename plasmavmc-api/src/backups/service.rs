@@ -18,7 +18,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, peers};
-use plasmavmc_types::{Backup, BackupState, DiskTask, RepositoryTask, ShortName, Task, VmId, VmRecord};
+use plasmavmc_types::{Backup, BackupState, DiskTask, RepositoryTask, ShortName, Task, VmRecord};
 use tonic::{Request, Response};
 
 use super::jobs::{submit, submit_for_vm};
@@ -26,22 +26,6 @@ use super::{restore, settings, targets};
 use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, LocalHost};
-
-/// As restic shows ids.
-pub const SHORT_ID_LEN: usize = 8;
-
-/// Changes nothing if the VM is deleted.
-pub fn edit_backup_state(
-    view: &ClusterView,
-    vm: VmId,
-    target: &ShortName,
-    change: impl FnOnce(&mut BackupState),
-) -> Transaction {
-    snapshots::edit_restore_points(view, vm, |points| {
-        change(points.backups.entry(target.clone()).or_default())
-    })
-    .unwrap_or_default()
-}
 
 /// The backups in a target, oldest first.
 pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
@@ -262,7 +246,7 @@ impl BackupService for Api {
         };
         let exists = |view: &ClusterView| snapshots::restore_points(view, vm).backups.contains_key(&target);
         backend
-            .change(|view| Ok(exists(view).then(|| edit_backup_state(view, vm, &target, forget))))
+            .change(|view| Ok(exists(view).then(|| backups::edit_backup_state(view, vm, &target, forget))))
             .await?;
         Ok(Response::new(DeleteBackupResponse {}))
     }
@@ -272,7 +256,7 @@ impl BackupService for Api {
         let idempotency_key = IdempotencyKey::new("TestBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.target)?;
-            restore::last_backup(view, backend.find_vm(view, &request.id)?, &target)?;
+            backups::last_backup(view, backend.find_vm(view, &request.id)?, &target)?;
             backend.scope.require_no_disk_quota(view, "test backups")?;
             Ok(DiskTask::Test { target })
         };

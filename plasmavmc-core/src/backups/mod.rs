@@ -10,12 +10,14 @@ use plasmavmc_types::{
     RepositoryTask, ShortName, Task, VmId, VmName, VmRecord,
 };
 
+use crate::code::Code;
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::snapshots::{self, VmDisks};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 pub use crate::vms::lifecycle::RESTORE_TEST_LABEL;
+use crate::vms::lifecycle::{Rejection, rejection};
 
 /// The same for a VM from which people copy files. It is deleted after a day.
 pub const OPENED_BACKUP_LABEL: &str = "backup-open";
@@ -155,9 +157,30 @@ fn last_backup_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<
     last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + OVERDUE_GRACE_MS)
 }
 
-fn backup_state(view: &ClusterView, vm: VmId, target: &ShortName) -> BackupState {
+pub fn backup_state(view: &ClusterView, vm: VmId, target: &ShortName) -> BackupState {
     let mut states = snapshots::restore_points(view, vm).backups;
     states.remove(target).unwrap_or_default()
+}
+
+/// Changes nothing if the VM is deleted.
+pub fn edit_backup_state(
+    view: &ClusterView,
+    vm: VmId,
+    target: &ShortName,
+    change: impl FnOnce(&mut BackupState),
+) -> Transaction {
+    snapshots::edit_restore_points(view, vm, |points| {
+        change(points.backups.entry(target.clone()).or_default())
+    })
+    .unwrap_or_default()
+}
+
+pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<LastBackup, Rejection> {
+    backup_state(view, vm, target).last.ok_or_else(|| {
+        let vm = view.vm_name(vm);
+        let message = format!("VM {vm} has no backup in {target} yet: create one first");
+        rejection(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
+    })
 }
 
 fn disk_task(task: &Task) -> Option<&DiskTask> {
@@ -440,7 +463,7 @@ fn blocking_reason(view: &ClusterView, vm: VmId, target: &ShortName, state: &Bac
     let refused = VmDisks::for_vm(view, vm)
         .ok()
         .and_then(|disks| disks.admit_job(&work).err());
-    let lasting = refused.filter(|refused| refused.code == crate::code::Code::FailedPrecondition);
+    let lasting = refused.filter(|refused| refused.code == Code::FailedPrecondition);
     let failure = state.failure.as_ref().map(|failure| failure.text.clone());
     lasting.map(|refused| refused.message).or(failure)
 }
@@ -529,28 +552,37 @@ fn record_target_failure(target: &mut BackupTarget, work: RepositoryTask, is_dam
     };
 }
 
+/// Clears the problem of a target, if `work` would have found it again. A full check clears every problem.
+pub fn record_target_success(view: &ClusterView, name: &ShortName, work: RepositoryTask) -> Transaction {
+    let prefix = match work {
+        RepositoryTask::Prune => "its pruning",
+        RepositoryTask::WeeklyCheck | RepositoryTask::Check { reads_data: false } => "its check",
+        RepositoryTask::Check { reads_data: true } => "",
+    };
+    edit_target(view, name, Transaction::new(), |target| {
+        if target.problem.starts_with(prefix) {
+            target.problem.clear();
+        }
+    })
+}
+
 /// Returns the transaction that records a job's failure.
 pub fn record_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool, now_ms: u64) -> Transaction {
     let failure = Some(BackupFailure {
         at_ms: now_ms,
         text: text.to_owned(),
     });
-    let noted = match task {
+    match task {
         Task::Disks { vm, work, .. } => match work {
-            DiskTask::Backup { target, .. } => snapshots::edit_restore_points(view, *vm, |restore_points| {
-                restore_points.backups.entry(target.clone()).or_default().failure = failure
-            }),
-            DiskTask::Test { target } => snapshots::edit_restore_points(view, *vm, |restore_points| {
-                restore_points.backups.entry(target.clone()).or_default().test_failure = failure
-            }),
-            _ => None,
+            DiskTask::Backup { target, .. } => edit_backup_state(view, *vm, target, |it| it.failure = failure),
+            DiskTask::Test { target } => edit_backup_state(view, *vm, target, |it| it.test_failure = failure),
+            _ => Transaction::new(),
         },
-        Task::Repository { target, work } => Some(edit_target(view, target, Transaction::new(), |it| {
+        Task::Repository { target, work } => edit_target(view, target, Transaction::new(), |it| {
             record_target_failure(it, *work, is_damage, text);
-        })),
-        _ => None,
-    };
-    noted.unwrap_or_default()
+        }),
+        _ => Transaction::new(),
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{format_mib, settings, targets};
 use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
 use plasmavmc_core::code::Code;
@@ -30,7 +29,7 @@ pub async fn write_backup(
 ) -> Result<String, OperationError> {
     let (backend, disks) = (job.backend(), &job.disks);
     let repository = targets::repository(backend, target)?;
-    let last = job.with_view(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
+    let last = job.with_view(|view| backups::backup_state(view, vm, target).last);
     job.report_step("taking a snapshot", 0);
     // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.
     let steady = backend.wait_for(|view| snapshots::is_vm_steady(view, vm).then_some(()));
@@ -69,7 +68,7 @@ pub async fn write_backup(
         volumes: sealed.disks.iter().filter_map(volume).collect(),
     };
     job.commit(|view| {
-        Ok(edit_backup_state(view, vm, target, |state| {
+        Ok(backups::edit_backup_state(view, vm, target, |state| {
             record_success(view, state, &last, plan)
         }))
     })
@@ -100,8 +99,8 @@ fn record_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup
 
 /// `problem` is that of the target.
 fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: String) -> String {
-    let (id, added) = (&backup.id[..SHORT_ID_LEN], format_mib(backup.added_bytes));
-    let mut messages = vec![format!("backup {id}: {} read, {added} added", format_mib(read_bytes))];
+    let (read, added) = (format_mib(read_bytes), format_mib(backup.added_bytes));
+    let mut messages = vec![format!("backup {:.8}: {read} read, {added} added", backup.id)];
     messages.push(sealed.consistency.description().to_owned());
     messages.extend(sealed.unsealed_disk_notes(sealed.spec.disks.iter()));
     if !problem.is_empty() {

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use plasmavmc_api::ApiError;
-use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, last_backup};
-use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
+use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit};
 use plasmavmc_api::backups::{settings, targets};
 use plasmavmc_core::backups::restored::{self, ReplacedVm};
+use plasmavmc_core::backups::{edit_backup_state, is_temporary_vm, last_backup};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::replace::delete_predecessor;
@@ -156,7 +156,7 @@ async fn create_vm_from_backup(
     // The only host with an image may be dead. A backup has all data of its disks.
     new.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
     let (staged, mut notes) = job.with_view(|view| new.build_vm_record(view, saved))?;
-    let is_temporary = plasmavmc_core::backups::is_temporary_vm(&staged);
+    let is_temporary = is_temporary_vm(&staged);
     let live = stage_backup(job, (source, saved), (staged.id(), staged.spec()), is_temporary).await?;
     notes.extend((live.is_some() && !is_temporary).then(|| COPY_NOTE.to_owned()));
     if let Some(old) = job.with_view(|view| new.vm_to_delete(view).map(VmRecord::id)) {
@@ -199,8 +199,7 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
         ));
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
-    let name =
-        VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN])).map_err(ApiError::from)?;
+    let name = VmName::new(format!("backup-test-{:.8}", snapshots::tag(job.id))).map_err(ApiError::from)?;
     let work = DiskTask::Test { target: target.clone() };
     create_vm_from_backup(job, (source, &saved), (copy, &name), &work).await?;
     job.report_step(format!("booting the backup as VM {name} without a network"), 0);
@@ -234,5 +233,5 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     };
     let note = |state: &mut BackupState| (state.booted, state.test_failure) = (Some(booted.clone()), None);
     job.commit(|view| Ok(edit_backup_state(view, vm, target, note))).await?;
-    Ok(format!("backup {} boots: {how}", &last.id[..SHORT_ID_LEN]))
+    Ok(format!("backup {:.8} boots: {how}", last.id))
 }
