@@ -12,6 +12,7 @@ use plasmavmc_core::backups::restored;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api::transfer_service_server::TransferService;
 use plasmavmc_proto::api::{ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_store::peers;
@@ -20,7 +21,6 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use crate::backups::rejection_error;
 use crate::backups::restore::new_vm_record;
 use crate::error::RpcResult;
 use crate::relay::Relay;
@@ -36,11 +36,8 @@ const EXPORT_MESSAGE_BYTES: usize = 768 << 10;
 pub type TransferStream<T> = BoxStream<'static, Result<T, Status>>;
 
 pub fn client_disconnected() -> ApiError {
-    rejection_error(
-        Code::Aborted,
-        "CLIENT_GONE",
-        "the client disconnected or timed out".to_owned(),
-    )
+    let message = "the client disconnected or timed out".to_owned();
+    rejection(Code::Aborted, "CLIENT_GONE", message).into()
 }
 
 pub async fn next_message(input: &mut Streaming<ImportVmRequest>) -> Result<ImportVmRequest, ApiError> {

@@ -16,21 +16,13 @@ pub mod settings;
 pub mod targets;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
-use plasmavmc_store::{Key, Transaction};
 use plasmavmc_types::{ShortName, ValidationError};
-
-pub use jobs::disk_task;
 
 use crate::ApiError;
 
-pub fn rejection_error(code: Code, reason: &'static str, message: String) -> ApiError {
-    ApiError::Rejected(rejection(code, reason, message))
-}
-
 fn failed_precondition(reason: &'static str, message: impl Into<String>) -> ApiError {
-    rejection_error(Code::FailedPrecondition, reason, message.into())
+    rejection(Code::FailedPrecondition, reason, message.into()).into()
 }
 
 pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
@@ -40,9 +32,4 @@ pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
 /// Formats a size for messages.
 pub fn format_mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
-}
-
-/// A transaction that requires a key to be as the view shows it.
-fn expect_unchanged(view: &ClusterView, key: &Key) -> Transaction {
-    Transaction::new().expect(key.clone(), view.revision_of(key))
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
+use plasmavmc_core::backups::targets::find_target;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
@@ -21,7 +22,7 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
-use super::{failed_precondition, format_mib, jobs, rejection_error, settings, targets};
+use super::{failed_precondition, format_mib, jobs, settings};
 use crate::requests::IdempotencyKey;
 use crate::{ApiError, Backend, LocalHost, find_optional_host};
 
@@ -33,19 +34,14 @@ pub async fn read_manifest(
     id: &str,
 ) -> Result<(ShortName, BackupManifest), ApiError> {
     backend.catch_up().await?;
-    let (target, _) = backend.read_view(|view| targets::find(view, target))?;
+    let (name, target) = backend.read_view(|view| find_target(view, target))?;
     if id.is_empty() {
-        return Err(rejection_error(
-            Code::NotFound,
-            "BACKUP_NOT_FOUND",
-            "backup not found: no backup ID was specified".to_owned(),
-        ));
+        let message = "backup not found: no backup ID was specified".to_owned();
+        return Err(rejection(Code::NotFound, "BACKUP_NOT_FOUND", message).into());
     }
-    let mut saved = host
-        .describe_backup(&targets::repository(backend, &target)?, id.to_owned())
-        .await?;
+    let mut saved = host.describe_backup(&target.repository, id.to_owned()).await?;
     saved.backup.vm = backend.read_view(|view| restored::current_vm_id(view, saved.backup.vm));
-    Ok((target, saved))
+    Ok((name, saved))
 }
 
 /// A VM that is about to be created, switched off.

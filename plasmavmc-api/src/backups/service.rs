@@ -2,6 +2,7 @@
 
 use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::backups::restored;
+use plasmavmc_core::backups::targets::{confirm_key, delete_plan, enable_plan, find_target, remove_target};
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
@@ -22,7 +23,7 @@ use plasmavmc_types::{Backup, BackupState, DiskTask, RepositoryTask, ShortName, 
 use tonic::{Request, Response};
 
 use super::jobs::{submit, submit_for_vm};
-use super::{restore, settings, targets};
+use super::{parse_name, restore, settings, targets};
 use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, LocalHost};
@@ -30,7 +31,7 @@ use crate::{Api, ApiError, Backend, LocalHost};
 /// The backups in a target, oldest first.
 pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
     backend.catch_up().await?;
-    let (name, target) = backend.read_view(|view| targets::find(view, target))?;
+    let (name, target) = backend.read_view(|view| find_target(view, target))?;
     let mut backups = host.list_backups(&target.repository).await?;
     for backup in &mut backups {
         backup.vm = backend.read_view(|view| restored::current_vm_id(view, backup.vm));
@@ -78,12 +79,14 @@ fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Pro
 
 impl Api {
     /// Changes targets or plans, and returns all of them.
-    async fn change_backup_settings(
+    async fn change_backup_settings<E: Into<ApiError>>(
         &self,
-        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, E> + Send + Sync,
     ) -> RpcResult<BackupSettings> {
         let backend = &self.member()?.backend;
-        backend.change(|view| decide(view).map(Some)).await?;
+        backend
+            .change(|view| decide(view).map(Some).map_err(Into::into))
+            .await?;
         Ok(Response::new(backend.read_view(targets::settings_to_api)))
     }
 }
@@ -96,22 +99,22 @@ impl BackupService for Api {
 
     async fn confirm_backup_key(&self, request: Request<ConfirmBackupKeyRequest>) -> RpcResult<api::BackupTarget> {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
-        self.change_backup_settings(|view| targets::confirm_repository_key(view, name, key))
-            .await?;
+        self.change_backup_settings(|view| confirm_key(view, name, key)).await?;
         to_rpc_result(self.member()?.backend.read_view(|view| {
-            targets::find(view, name).map(|(name, target)| targets::target_to_api(view, &name, &target))
+            let (name, target) = find_target(view, name)?;
+            Ok::<_, ApiError>(targets::target_to_api(view, &name, &target))
         }))
     }
 
     async fn remove_backup_target(&self, request: Request<RemoveBackupTargetRequest>) -> RpcResult<BackupSettings> {
-        self.change_backup_settings(|view| targets::remove(view, &request.get_ref().name))
-            .await
+        let name = parse_name("name", &request.get_ref().name)?;
+        self.change_backup_settings(|view| remove_target(view, &name)).await
     }
 
     async fn check_backup_target(&self, request: Request<CheckBackupTargetRequest>) -> RpcResult<Operation> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let choose = |view: &ClusterView| {
-            let (target, _) = targets::find(view, &request.name)?;
+            let (target, _) = find_target(view, &request.name)?;
             let work = RepositoryTask::Check {
                 reads_data: request.reads_data,
             };
@@ -129,13 +132,14 @@ impl BackupService for Api {
     }
 
     async fn enable_backup_plan(&self, request: Request<api::EnableBackupPlanRequest>) -> RpcResult<BackupSettings> {
-        self.change_backup_settings(|view| targets::enable_plan(view, &request.get_ref().name))
+        let name = parse_name("name", &request.get_ref().name)?;
+        self.change_backup_settings(|view| enable_plan(view, &name, wall_ms()))
             .await
     }
 
     async fn delete_backup_plan(&self, request: Request<DeleteBackupPlanRequest>) -> RpcResult<BackupSettings> {
-        self.change_backup_settings(|view| targets::delete_plan(view, &request.get_ref().name))
-            .await
+        let name = parse_name("name", &request.get_ref().name)?;
+        self.change_backup_settings(|view| delete_plan(view, &name)).await
     }
 
     async fn get_backup_settings(&self, request: Request<GetBackupSettingsRequest>) -> RpcResult<BackupSettings> {
@@ -176,7 +180,7 @@ impl BackupService for Api {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
         let idempotency_key = IdempotencyKey::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
-            let (target, _) = targets::find(view, &request.target)?;
+            let (target, _) = find_target(view, &request.target)?;
             backend.scope.require_no_disk_quota(view, "create backups")?;
             Ok(DiskTask::Backup { target, plan: None })
         };
@@ -218,11 +222,11 @@ impl BackupService for Api {
     async fn browse_backup(&self, request: Request<api::BrowseBackupRequest>) -> RpcResult<Self::BrowseBackupStream> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let (_, target) = backend.read_view(|view| targets::find(view, &request.get_ref().target))?;
+        let repository = targets::repository(&backend, &request.get_ref().target)?;
         to_rpc_result(
             self.member()?
                 .local
-                .browse_backup(&target.repository, request.into_inner())
+                .browse_backup(&repository, request.into_inner())
                 .await,
         )
     }
@@ -232,7 +236,7 @@ impl BackupService for Api {
         let (target, saved) =
             restore::read_manifest(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
-        let repository = targets::repository(&backend, &target)?;
+        let repository = targets::repository(&backend, target.as_str())?;
         backend
             .read_view(|view| {
                 let mut readers = live_restore::reading_from(view, &target).filter(|(_, restore)| restore.backup == id);
@@ -255,7 +259,7 @@ impl BackupService for Api {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
         let idempotency_key = IdempotencyKey::new("TestBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
-            let (target, _) = targets::find(view, &request.target)?;
+            let (target, _) = find_target(view, &request.target)?;
             backups::last_backup(view, backend.find_vm(view, &request.id)?, &target)?;
             backend.scope.require_no_disk_quota(view, "test backups")?;
             Ok(DiskTask::Test { target })

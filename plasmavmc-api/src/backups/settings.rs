@@ -9,14 +9,15 @@ use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::RestoreMode;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsRequest, RestoreSettingsResponse};
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
 use plasmavmc_types::{BackupManifest, BackupPlan, DesiredPower, Network, ShortName, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
+use super::failed_precondition;
 use super::restore::{new_vm_record, read_manifest};
 use super::service::list;
-use super::{expect_unchanged, failed_precondition, rejection_error};
 use crate::vms::vm_record;
 use crate::{ApiError, Backend, LocalHost};
 
@@ -83,14 +84,11 @@ pub async fn restore(
     request: &RestoreSettingsRequest,
 ) -> Result<RestoreSettingsResponse, ApiError> {
     let (target, all) = list(host, backend, &request.name).await?;
-    let none = || {
-        rejection_error(
-            Code::NotFound,
-            "BACKUP_NOT_FOUND",
-            format!("backup target {target} contains no backups"),
-        )
+    let Some(newest) = all.last() else {
+        let message = format!("backup target {target} contains no backups");
+        return Err(rejection(Code::NotFound, "BACKUP_NOT_FOUND", message).into());
     };
-    let (_, saved) = read_manifest(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
+    let (_, saved) = read_manifest(host, backend, target.as_str(), &newest.id).await?;
     let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
     for (key, value) in parse_file::<BTreeMap<String, Value>>(&saved, CLUSTER_FILE)? {
         match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {
@@ -181,7 +179,7 @@ pub(crate) fn restore_entry(
             }
             config.ssh_keys.clone_from(&old.ssh_keys);
             (
-                expect_unchanged(view, &key).put(config),
+                write.expect(key.clone(), view.revision_of(&key)).put(config),
                 "the SSH keys for new VMs".to_owned(),
             )
         }
@@ -277,6 +275,10 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
             "NETWORK_CONFLICT",
             format!("conflicts with network {}", other.name),
         )),
-        None => Ok(Some(expect_unchanged(view, &key).put(network.clone()))),
+        None => Ok(Some(
+            Transaction::new()
+                .expect_unchanged(key, view.networks.get(name))
+                .put(network.clone()),
+        )),
     }
 }

@@ -1,12 +1,12 @@
-//! Backup targets and plans.
+//! Adds backup targets, sets plans, and shows both.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::code::Code;
-use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_core::backups::targets::find_target;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
@@ -18,7 +18,7 @@ use plasmavmc_types::{
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::{expect_unchanged, failed_precondition, parse_name, rejection_error};
+use super::{failed_precondition, parse_name};
 use crate::{ApiError, Backend, LocalHost, Member};
 
 /// 190 bits.
@@ -30,24 +30,8 @@ const MAX_CONCURRENCY: u32 = 16;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const UTC: &str = "UTC";
 
-/// The target that a caller names, or else the only one.
-pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget), ApiError> {
-    let mut matching = view
-        .backup_targets
-        .iter()
-        .filter(|(name, _)| text.is_empty() || name.as_str() == text);
-    let names: Vec<&str> = view.backup_targets.keys().map(ShortName::as_str).collect();
-    let message = match (matching.next(), matching.next()) {
-        (Some((name, target)), None) => return Ok((name.clone(), target.value.clone())),
-        (None, _) if names.is_empty() => "no backup target is configured: add one first".to_owned(),
-        (None, _) => format!("backup target {text} not found (available: {})", names.join(", ")),
-        (Some(_), Some(_)) => format!("multiple backup targets exist: specify one of {}", names.join(", ")),
-    };
-    Err(rejection_error(Code::NotFound, "TARGET_NOT_FOUND", message))
-}
-
-pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, ApiError> {
-    Ok(backend.read_view(|view| find(view, target.as_str()))?.1.repository)
+pub fn repository(backend: &Backend, target: &str) -> Result<Repository, ApiError> {
+    Ok(backend.read_view(|view| find_target(view, target))?.1.repository)
 }
 
 pub fn target_to_api(view: &ClusterView, name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
@@ -218,37 +202,11 @@ async fn check_other_hosts(member: &Member, repository: &Repository, was_created
     Err(failed_precondition("TARGET_UNREACHABLE", message))
 }
 
-pub fn confirm_repository_key(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
-    let (name, target) = find(view, name)?;
-    match target.repository.key == key {
-        true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
-            target.is_key_confirmed = true
-        })),
-        false => Err(failed_precondition("WRONG_KEY", "wrong key for the repository")),
-    }
-}
-
-pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
-    let (name, _) = find(view, parse_name("name", name)?.as_str())?;
-    let mut plans = view.backup_plans.iter();
-    let why = match plans.find(|(_, plan)| plan.value.target == name) {
-        Some((plan, _)) => format!("backup target {name} is in use by backup plan {plan}: delete the plan first"),
-        None if backups::is_target_in_use(view, &name)
-            || backups::live_restore::reading_from(view, &name).next().is_some() =>
-        {
-            format!("backup target {name} is in use by an operation or a live restore: wait for it to finish")
-        }
-        None => return Ok(delete_store_key(view, Key::BackupTarget(name))),
-    };
-    Err(failed_precondition("TARGET_IN_USE", why))
-}
-
-fn delete_store_key(view: &ClusterView, key: Key) -> Transaction {
-    expect_unchanged(view, &key).delete(key)
-}
-
 pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Transaction, ApiError> {
-    let (name, (target, _)) = (parse_name("name", &requested.name)?, find(view, &requested.target)?);
+    let (name, (target, _)) = (
+        parse_name("name", &requested.name)?,
+        find_target(view, &requested.target)?,
+    );
     let mut checks = Validator::new("backup plan");
     let vm_ids = find_vms(view, &requested.vms, &mut checks);
     let time_zone = Some(requested.time_zone.clone()).filter(|zone| !zone.is_empty() && zone != UTC);
@@ -330,30 +288,4 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Validator) -> BTr
         }
     }
     found
-}
-
-fn find_plan<'a>(view: &'a ClusterView, name: &str) -> Result<(&'a ShortName, &'a Stored<BackupPlan>), ApiError> {
-    let found = view.backup_plans.get_key_value(&parse_name("name", name)?);
-    found.ok_or_else(|| {
-        rejection_error(
-            Code::NotFound,
-            "PLAN_NOT_FOUND",
-            format!("backup plan {name} not found"),
-        )
-    })
-}
-
-pub fn enable_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
-    let (name, stored) = find_plan(view, name)?;
-    let mut plan = stored.value.clone();
-    if std::mem::take(&mut plan.is_disabled) {
-        // The first backups are not overdue yet.
-        plan.created_at_ms = Some(wall_ms());
-    }
-    Ok(expect_unchanged(view, &Key::BackupPlan(name.clone())).put(Entry::BackupPlan(name.clone(), plan)))
-}
-
-pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
-    let (name, _) = find_plan(view, name)?;
-    Ok(delete_store_key(view, Key::BackupPlan(name.clone())))
 }

@@ -1,5 +1,6 @@
 //! Backup targets and plans, without a repository.
 
+use plasmavmc_core::backups::targets::enable_plan;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Entry, Transaction, samples};
 use plasmavmc_types::{Backup, BackupManifest, BackupTarget, DiskTask, Repository, UserName};
@@ -57,7 +58,7 @@ fn a_restored_plan_is_disabled_until_somebody_enables_it() {
     assert!(is_disabled_after(&mut new, write.unwrap(), 2));
     let edit = targets::set_plan(&new, &plan(7200)).unwrap();
     assert!(is_disabled_after(&mut new, edit, 3));
-    let write = targets::enable_plan(&new, "often").unwrap();
+    let write = enable_plan(&new, &samples::short_name("often"), 0).unwrap();
     assert!(!is_disabled_after(&mut new, write, 4));
 }
 

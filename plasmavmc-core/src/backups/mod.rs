@@ -2,6 +2,7 @@
 
 pub mod live_restore;
 pub mod restored;
+pub mod targets;
 
 use std::cmp::Reverse;
 

@@ -28,7 +28,7 @@ pub async fn write_backup(
     plan: Option<&ShortName>,
 ) -> Result<String, OperationError> {
     let (backend, disks) = (job.backend(), &job.disks);
-    let repository = targets::repository(backend, target)?;
+    let repository = targets::repository(backend, target.as_str())?;
     let last = job.with_view(|view| backups::backup_state(view, vm, target).last);
     job.report_step("taking a snapshot", 0);
     // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.

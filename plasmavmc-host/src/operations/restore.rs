@@ -48,7 +48,7 @@ async fn open_backup(
     job: &DiskJob,
     (target, id, is_live): BackupSource<'_>,
 ) -> Result<(DiskSource, BackupManifest), ApiError> {
-    let repository = targets::repository(job.backend(), target)?;
+    let repository = targets::repository(job.backend(), target.as_str())?;
     let (reader, mut saved) = BackupWorker::open_backup(&repository, id).await?;
     saved.backup.vm = job.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
     let source = DiskSource {
