@@ -2,7 +2,7 @@
 //!
 //! Must never: replace something that this cluster has, or let somebody in again whom it has removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::backups;
 use plasmavmc_core::backups::restored;
@@ -139,28 +139,24 @@ pub(crate) async fn restore_entries(
     let mut notes = Vec::new();
     for entry in entries {
         if matches!(entry, Entry::Network(..)) {
-            notes.extend(restore_or_skip(backend, entry).await);
+            notes.extend(restore_or_skip(backend, entry, false).await);
         }
     }
     backend.catch_up().await?;
     backend.read_view(|view| restored::check_stays_encrypted(view, entries))?;
     let restores_access = with_users || backend.read_view(restored::is_unused_cluster);
     for entry in entries {
-        if matches!(entry, Entry::Network(..)) || has_own_disks(entry) {
-            continue;
-        }
-        match backend.read_view(|view| restored::missing_access(view, entry)) {
-            Some(what) if !restores_access => notes.push(format!(
-                "skipped {what}, which may have been removed on purpose: only a restore with users brings that back"
-            )),
-            _ => notes.extend(restore_or_skip(backend, entry).await),
+        if !matches!(entry, Entry::Network(..)) && !has_own_disks(entry) {
+            notes.extend(restore_or_skip(backend, entry, restores_access).await);
         }
     }
     Ok(notes)
 }
 
-async fn restore_or_skip(backend: &Backend, entry: &Entry) -> Option<String> {
-    let restored = backend.change_returning(|view| restore_entry(view, entry)).await;
+async fn restore_or_skip(backend: &Backend, entry: &Entry, restores_access: bool) -> Option<String> {
+    let restored = backend
+        .change_returning(|view| restore_entry(view, entry, restores_access))
+        .await;
     restored.unwrap_or_else(|error| Some(format!("skipped {}: {error}", entry.key())))
 }
 
@@ -168,6 +164,7 @@ async fn restore_or_skip(backend: &Backend, entry: &Entry) -> Option<String> {
 pub(crate) fn restore_entry(
     view: &ClusterView,
     entry: &Entry,
+    restores_access: bool,
 ) -> Result<(Option<Transaction>, Option<String>), ApiError> {
     let (key, write) = (entry.key(), Transaction::new());
     let exists = view.get(&key).is_some();
@@ -199,21 +196,7 @@ pub(crate) fn restore_entry(
                 )),
             ));
         }
-        Entry::VmRecord(vm, old) => {
-            let identity = (*vm, &old.spec().name);
-            let spec =
-                restored::adapt_spec(view, (old.spec(), &Default::default()), identity, RestoreMode::Original)?.spec;
-            // The old cluster may still write to files that are named by path.
-            let (power, what) = match spec.writable_disks().next() {
-                Some(_) => (
-                    DesiredPower::Off,
-                    "remains stopped because its disks are not managed by the cluster",
-                ),
-                None => (old.power(), "has no disks"),
-            };
-            let record = new_vm_record(view, *vm, spec, Some(old.number()))?.with_desired_power(power)?;
-            (write.create_vm(record), format!("VM {}, which {what}", old.spec().name))
-        }
+        Entry::VmRecord(vm, old) => restore_vm(view, *vm, old)?,
         Entry::Pool(name, pool) | Entry::RemotePool(name, pool) => {
             match plasmavmc_core::pools::create(view, name, &crate::pools::with_new_claim(pool))? {
                 Some(write) => (write, format!("pool {name}")),
@@ -231,7 +214,27 @@ pub(crate) fn restore_entry(
         Entry::Alerts(..) => (write.create(entry.clone()), "the alert settings".to_owned()),
         _ => return Ok((None, None)),
     };
+    // These let somebody into the cluster, or into its new VMs.
+    if !restores_access && matches!(entry, Entry::User(..) | Entry::Oidc(..) | Entry::Config(..)) {
+        let why = "may have been removed on purpose: only a restore with users brings that back";
+        return Ok((None, Some(format!("skipped {what}, which {why}"))));
+    }
     Ok((Some(write), Some(format!("restored: {what}"))))
+}
+
+fn restore_vm(view: &ClusterView, vm: VmId, old: &VmRecord) -> Result<(Transaction, String), ApiError> {
+    let (name, no_disks) = (&old.spec().name, BTreeSet::new());
+    let spec = restored::adapt_spec(view, (old.spec(), &no_disks), (vm, name), RestoreMode::Original)?.spec;
+    // The old cluster may still write to files that are named by path.
+    let (power, what) = match spec.writable_disks().next() {
+        Some(_) => (
+            DesiredPower::Off,
+            "remains stopped because its disks are not managed by the cluster",
+        ),
+        None => (old.power(), "has no disks"),
+    };
+    let record = new_vm_record(view, vm, spec, Some(old.number()))?.with_desired_power(power)?;
+    Ok((Transaction::new().create_vm(record), format!("VM {name}, which {what}")))
 }
 
 /// The old cluster may still be running. With the same plan and VM ids, each would expire the backups of the other.
@@ -248,10 +251,7 @@ fn restore_plan(name: &ShortName, plan: &BackupPlan) -> (Transaction, String) {
 /// the old ones. `None`: nothing has to change.
 fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Transaction>, ApiError> {
     let (name, key) = (&network.name, Key::Network(network.name.clone()));
-    let uses = |record: &VmRecord| {
-        let mut nics = record.spec().nics.iter();
-        nics.any(|nic| matches!(&nic.network, plasmavmc_types::NicNetwork::Named(named) if named == name))
-    };
+    let uses = |record: &VmRecord| restored::uses_network(record.spec(), name);
     // Bridged networks are kept: their bridges depend on the new hosts.
     let stays =
         |existing: &Network| existing == network || network.as_private().is_none() || view.vm_records().any(uses);

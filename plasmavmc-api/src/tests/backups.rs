@@ -54,7 +54,7 @@ fn a_restored_plan_is_disabled_until_somebody_enables_it() {
     let write = targets::set_plan(&old, &plan(3600)).unwrap();
     assert!(!is_disabled_after(&mut old, write, 2));
     let (name, saved) = old.backup_plans.pop_first().unwrap();
-    let (write, _) = settings::restore_entry(&new, &Entry::BackupPlan(name, saved.value)).unwrap();
+    let (write, _) = settings::restore_entry(&new, &Entry::BackupPlan(name, saved.value), false).unwrap();
     assert!(is_disabled_after(&mut new, write.unwrap(), 2));
     let edit = targets::set_plan(&new, &plan(7200)).unwrap();
     assert!(is_disabled_after(&mut new, edit, 3));

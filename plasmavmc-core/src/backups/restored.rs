@@ -519,7 +519,7 @@ fn has_lost_encryption(view: &ClusterView, saved: &Network) -> bool {
     is_encrypted(saved) && here.is_some_and(|here| !is_encrypted(&here.value))
 }
 
-fn uses_network(spec: &VmSpec, name: &ShortName) -> bool {
+pub fn uses_network(spec: &VmSpec, name: &ShortName) -> bool {
     let mut nics = spec.nics.iter();
     nics.any(|nic| matches!(&nic.network, NicNetwork::Named(named) if named == name))
 }
@@ -586,19 +586,6 @@ pub fn check_stays_encrypted(view: &ClusterView, entries: &[Entry]) -> Result<()
 /// the only one may have been removed.
 pub fn is_unused_cluster(view: &ClusterView) -> bool {
     view.users.is_empty() && view.vms.is_empty()
-}
-
-/// Names a saved setting if this cluster lacks it, and it would let somebody into the cluster or its new VMs.
-pub fn missing_access(view: &ClusterView, entry: &Entry) -> Option<String> {
-    let is_missing = view.get(&entry.key()).is_none();
-    match entry {
-        Entry::User(name, _) if is_missing => Some(format!("user {name}")),
-        Entry::Oidc(..) if is_missing => Some("the settings for single sign-on".to_owned()),
-        Entry::Config(_, saved) if !saved.ssh_keys.is_empty() && view.settings().ssh_keys.is_empty() => {
-            Some("the SSH keys for new VMs".to_owned())
-        }
-        _ => None,
-    }
 }
 
 /// Sorts the settings of a cluster into the order in which they are restored.
