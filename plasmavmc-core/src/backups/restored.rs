@@ -26,6 +26,7 @@ use crate::values::DEFAULT_POOL;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 use crate::vms::hardware::substitute_machine_type;
 use crate::vms::lifecycle::{Rejection, rejection};
+use crate::vms::rules::dependency_levels;
 
 /// Where the numbers of new VMs begin.
 const FIRST_VM_NUMBER: u32 = 100;
@@ -592,26 +593,13 @@ pub fn is_unused_cluster(view: &ClusterView) -> bool {
 ///
 /// VMs come after their networks, and after their dependencies: a VM does not wait for one that does not exist.
 pub fn sort_for_restore(entries: &mut [Entry]) {
-    let (mut levels, mut dependencies) = (BTreeMap::<VmId, usize>::new(), Vec::new());
-    for entry in entries.iter() {
-        if let Entry::VmRecord(vm, record) = entry {
-            levels.insert(*vm, 0);
-            dependencies.extend(record.spec().depends_on.iter().map(|needed| (*vm, needed.vm)));
-        }
-    }
-    // No chain is longer than this, unless it is a cycle.
-    for _ in 0..levels.len() {
-        let before = levels.clone();
-        for (vm, needed) in &dependencies {
-            let above = levels.get(needed).map_or(0, |level| level + 1);
-            levels.entry(*vm).and_modify(|level| *level = above.max(*level));
-        }
-        if levels == before {
-            break;
-        }
-    }
+    let records = entries.iter().filter_map(|entry| match entry {
+        Entry::VmRecord(_, record) => Some(record),
+        _ => None,
+    });
+    let levels = dependency_levels(&Vec::from_iter(records));
     entries.sort_by_key(|entry| match entry {
-        Entry::VmRecord(vm, _) => levels.get(vm).copied(),
+        Entry::VmRecord(_, record) => levels.get(&record.id()).copied(),
         _ => None,
     });
 }

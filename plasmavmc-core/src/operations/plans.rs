@@ -1,7 +1,6 @@
 //! The items that each kind of workflow consists of.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use plasmavmc_types::{
     GuestPatch, HostId, ObservedState, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, ShortName, VmId,
@@ -16,6 +15,7 @@ use crate::snapshots;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::conditions::RESTART_REQUIRED_PREFIX;
 use crate::vms::lifecycle::{Rejection, rejection};
+use crate::vms::rules::dependency_levels;
 use crate::vms::visible;
 
 /// A host allows eight concurrent imports into a pool, shared by all callers.
@@ -29,23 +29,7 @@ pub type RankedVm<'a> = (usize, &'a VmRecord);
 
 /// Sorts VMs by their dependencies, also those through VMs that are not selected, and then by priority and name.
 pub fn in_dependency_order(view: &ClusterView, is_selected: impl Fn(&VmRecord) -> bool) -> Vec<RankedVm<'_>> {
-    let mut levels: BTreeMap<VmId, usize> = BTreeMap::new();
-    // The number of rounds is limited, because dependencies may form a cycle.
-    for _ in view.vm_records() {
-        let mut is_settled = true;
-        for record in view.vm_records() {
-            let below = record
-                .spec()
-                .depends_on
-                .iter()
-                .filter_map(|needed| levels.get(&needed.vm));
-            let level = below.max().map_or(0, |highest| highest + 1);
-            is_settled &= levels.insert(record.id(), level) == Some(level);
-        }
-        if is_settled {
-            break;
-        }
-    }
+    let levels = dependency_levels(&Vec::from_iter(view.vm_records()));
     let selected = view
         .vm_records()
         .filter(|record| !record.is_deleted() && is_selected(record));

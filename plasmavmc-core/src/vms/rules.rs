@@ -1,11 +1,12 @@
-//! Dependencies and affinity rules that name a deleted VM. They have no effect, and users do not see them.
+//! The dependencies and affinity rules of VMs.
 //!
-//! They stay stored until the next change of their VM. So a deletion writes only one record, and they apply again if the
-//! deleted VM is restored.
+//! Those that name a deleted VM have no effect, and users do not see them. They stay stored until the next change of
+//! their VM. So a deletion writes only one record, and they apply again if the deleted VM is restored.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use plasmavmc_types::{DiskTask, Task, VmId, VmSpec};
+use plasmavmc_types::{DiskTask, Task, VmId, VmRecord, VmSpec};
 
 use crate::view::ClusterView;
 
@@ -44,4 +45,23 @@ pub fn without_lapsed_rules<'a>(view: &ClusterView, spec: &'a VmSpec) -> Cow<'a,
         }
     });
     Cow::Owned(edited.expect("a spec with fewer rules is valid"))
+}
+
+/// The length of the longest chain of dependencies of each VM, among these VMs.
+pub fn dependency_levels(records: &[&VmRecord]) -> BTreeMap<VmId, usize> {
+    let mut levels: BTreeMap<VmId, usize> = BTreeMap::new();
+    // The number of rounds is limited, because dependencies may form a cycle.
+    for _ in records {
+        let mut is_settled = true;
+        for record in records {
+            let needed = record.spec().depends_on.iter();
+            let highest = needed.filter_map(|needed| levels.get(&needed.vm)).max();
+            let level = highest.map_or(0, |highest| highest + 1);
+            is_settled &= levels.insert(record.id(), level) == Some(level);
+        }
+        if is_settled {
+            break;
+        }
+    }
+    levels
 }
