@@ -11,29 +11,35 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 #[derive(Debug, Default)]
 pub struct VmDiskLocks {
-    locks: PerVm<Mutex<()>>,
-    merge_inhibitors: PerVm<()>,
-    firmware: PerVm<Mutex<()>>,
+    locks: PerKey<VmId, Mutex<()>>,
+    merge_inhibitors: PerKey<VmId, ()>,
+    firmware: PerKey<VmId, Mutex<()>>,
 }
 
-/// A value for each VM, which exists as long as somebody holds it.
-#[derive(Debug, Default)]
-struct PerVm<T>(parking_lot::Mutex<BTreeMap<VmId, Weak<T>>>);
+/// A value for each key, which exists as long as somebody holds it.
+#[derive(Debug)]
+pub(crate) struct PerKey<K, T>(parking_lot::Mutex<BTreeMap<K, Weak<T>>>);
 
 #[derive(Debug)]
 pub struct VmDiskLock(OwnedMutexGuard<()>);
 
-impl<T: Default> PerVm<T> {
-    fn get(&self, vm: VmId) -> Arc<T> {
+impl<K, T> Default for PerKey<K, T> {
+    fn default() -> Self {
+        Self(parking_lot::Mutex::default())
+    }
+}
+
+impl<K: Ord, T: Default> PerKey<K, T> {
+    pub(crate) fn get(&self, key: K) -> Arc<T> {
         let mut values = self.0.lock();
         values.retain(|_, value| value.strong_count() > 0);
-        let value = values.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
-        values.insert(vm, Arc::downgrade(&value));
+        let value = values.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        values.insert(key, Arc::downgrade(&value));
         value
     }
 
-    fn is_held(&self, vm: VmId) -> bool {
-        self.0.lock().get(&vm).is_some_and(|value| value.strong_count() > 0)
+    fn is_held(&self, key: K) -> bool {
+        self.0.lock().get(&key).is_some_and(|value| value.strong_count() > 0)
     }
 }
 

@@ -18,7 +18,6 @@ mod pull;
 mod scrub;
 
 use plasmavmc_store::Store;
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -26,10 +25,11 @@ use chainfire::kv::Kv;
 use plasmavmc_images::catalogue::Catalogue;
 use plasmavmc_types::{HostId, ImageName, PoolName};
 use rustls::ClientConfig;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::locks::PerKey;
 use crate::pools::Pools;
 use crate::pools::storage::StorageMonitor;
 use plasmavmc_store::{Cache, task};
@@ -47,8 +47,8 @@ pub struct ImageManager {
     pub store: Store,
     transfers: Arc<copy::ImageTransfers>,
     scrubs: Arc<scrub::ImageScrubs>,
-    /// The images that this process downloads.
-    pulling: watch::Sender<BTreeSet<ImageName>>,
+    /// The right to write the partial file of an image. The thread of a cancelled download keeps it until it has ended.
+    download_locks: Arc<PerKey<ImageName, Mutex<()>>>,
     /// Held while an image gets its name in a pool and its record, and while dropped ones are removed: an image that is
     /// pulled again must not be removed at the same time. Also held while a file is repaired.
     publish_lock: Arc<Mutex<()>>,
@@ -80,7 +80,7 @@ impl ImageManager {
             deps: Arc::new(deps),
             transfers: Arc::default(),
             scrubs: Arc::default(),
-            pulling: Default::default(),
+            download_locks: Arc::default(),
             publish_lock: Arc::default(),
             vm_locks: Arc::default(),
             tasks: TaskTracker::new(),

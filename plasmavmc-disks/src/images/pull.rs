@@ -1,6 +1,5 @@
 //! Gets images from outside, or from a disk of a VM. Each pull is an operation.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use plasmavmc_store::{Key, ProgressReporter, RunningOperation, StoreError, Trans
 use plasmavmc_types::{Image, ImageDigest, ImageName, OperationError, PoolName, Progress, Task, UserName};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::MutexGuard;
+use tokio::sync::{MutexGuard, OwnedMutexGuard};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -172,34 +171,6 @@ impl PullError {
             _ => (Code::Aborted, "NOT_PULLED"),
         };
         code.error(reason, error_chain(self))
-    }
-}
-
-/// The right to write the partial file of an image. The thread of a cancelled download keeps it until it has ended.
-struct DownloadLock {
-    images: ImageManager,
-    image: ImageName,
-}
-
-impl DownloadLock {
-    async fn acquire(images: &ImageManager, image: &ImageName) -> Self {
-        let mut changes = images.pulling.subscribe();
-        let claim = |pulling: &mut BTreeSet<ImageName>| pulling.insert(image.clone());
-        while !images.pulling.send_if_modified(claim) {
-            changes.changed().await.expect("the sender is part of the images");
-        }
-        Self {
-            images: images.clone(),
-            image: image.clone(),
-        }
-    }
-}
-
-impl Drop for DownloadLock {
-    fn drop(&mut self) {
-        self.images
-            .pulling
-            .send_if_modified(|pulling| pulling.remove(&self.image));
     }
 }
 
@@ -381,7 +352,7 @@ impl ImageManager {
         report: &ProgressReporter,
     ) -> Result<(PathBuf, String), PullError> {
         report.begin_step("downloading", 0);
-        let lock = DownloadLock::acquire(self, &pull.image).await;
+        let lock = self.download_locks.get(pull.image.clone()).lock_owned().await;
         let (directory, available_bytes) = self.available_space(&pull.pool).await?;
         let path = directory.join(self.partial_file_name(pull.image.as_str()));
         // An earlier download may have left a partial file, whose space is already allocated.
@@ -458,7 +429,7 @@ async fn download(
     into: PathBuf,
     max_bytes: u64,
     report: ProgressReporter,
-    lock: DownloadLock,
+    lock: OwnedMutexGuard<()>,
 ) -> Result<String, PullError> {
     let dropped = CancellationToken::new();
     let _stops_thread = dropped.clone().drop_guard();
