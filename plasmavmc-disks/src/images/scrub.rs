@@ -76,28 +76,25 @@ pub(super) fn result_path(image: &Path) -> PathBuf {
 
 impl ImageManager {
     /// Verifies and repairs the images of a VM's disks on this host, at full speed. Returns a sentence for each one that
-    /// is or was damaged, or could not be checked.
-    pub async fn scrub_images_of(&self, spec: &VmSpec) -> Vec<String> {
+    /// is or was damaged, or could not be checked, and whether damage is left.
+    pub async fn scrub_images_of(&self, spec: &VmSpec) -> (Vec<String>, bool) {
         let host = self.deps.cache.read(|view| view.host_name(self.deps.host));
-        let mut findings = Vec::new();
-        for file in self.image_files_of(spec) {
+        let (mut findings, mut is_damaged) = (Vec::new(), false);
+        for Volume { pool, volume } in files_of_vm(spec) {
+            // Disks in Ceph read no file.
+            let is_read = self.deps.pools.ceph(&pool).is_none();
+            let Some(file) = self.image_file(pool, volume).filter(|_| is_read) else {
+                continue;
+            };
             let image = self.display_name(&file.volume);
             let finding = match self.scrub(&file, None).await {
                 Ok(health) => health.describe(&image, &file.pool),
                 Err(error) => Some(format!("{image} in pool {} was not checked: {error}", file.pool)),
             };
             findings.extend(finding.map(|finding| format!("{host}: {finding}")));
+            is_damaged |= self.last_scrub(&file).is_some_and(|last| last.health.is_damaged());
         }
-        findings
-    }
-
-    /// Whether the last scrub has left damage in an image of this VM's disks on this host.
-    pub fn has_damaged_image(&self, spec: &VmSpec) -> bool {
-        let mut results = self
-            .image_files_of(spec)
-            .into_iter()
-            .filter_map(|file| self.last_scrub(&file));
-        results.any(|last| last.health.is_damaged())
+        (findings, is_damaged)
     }
 
     /// What the heartbeats of this host say about images that are or were damaged.
@@ -272,15 +269,6 @@ impl ImageManager {
             directory,
             volume,
         })
-    }
-
-    /// Disks in Ceph read no file.
-    fn image_files_of(&self, spec: &VmSpec) -> Vec<ImageFile> {
-        files_of_vm(spec)
-            .into_iter()
-            .filter(|file| self.deps.pools.ceph(&file.pool).is_none())
-            .filter_map(|Volume { pool, volume }| self.image_file(pool, volume))
-            .collect()
     }
 
     fn spare_path(&self, file: &ImageFile) -> PathBuf {

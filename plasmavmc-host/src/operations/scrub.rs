@@ -12,8 +12,7 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, OperationError> {
     let (mut findings, mut has_damaged_image) = (Vec::new(), false);
     if let Some(spec) = job.with_view(|view| view.vm_record(vm).map(|record| record.spec().clone())) {
         job.report_step("verifying the images", 0);
-        findings = job.disks.context.images.scrub_images_of(&spec).await;
-        has_damaged_image = job.disks.context.images.has_damaged_image(&spec);
+        (findings, has_damaged_image) = job.disks.context.images.scrub_images_of(&spec).await;
     }
     // Damage may be the reason why this fails, so the scrub goes on.
     let sealed = job.disks.checkpoint_for_scrub(vm).await;
