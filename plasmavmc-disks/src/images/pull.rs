@@ -20,7 +20,7 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, ProgressReporter, RunningOperation, StoreError, Transaction, failpoint};
 use plasmavmc_types::{Image, ImageDigest, ImageName, OperationError, PoolName, Progress, Task, UserName};
-use sha2::{Digest, Sha256};
+use sha2::digest::DynDigest;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{MutexGuard, OwnedMutexGuard};
 use tokio::time::sleep;
@@ -186,7 +186,6 @@ impl Drop for UploadedFile {
 }
 
 /// A file that a client is sending.
-#[derive(Debug)]
 pub struct ImageUpload {
     images: ImageManager,
     pool: PoolName,
@@ -194,8 +193,8 @@ pub struct ImageUpload {
     file: tokio::fs::File,
     bytes: u64,
     announced_bytes: u64,
-    hash: Sha256,
-    sha256: Option<Checksum>,
+    /// The checksum that the client has stated, and the hash of what has arrived.
+    check: Option<(Checksum, Box<dyn DynDigest + Send + Sync>)>,
 }
 
 impl ImageUpload {
@@ -212,8 +211,8 @@ impl ImageUpload {
         {
             return Err(ImportError::NoSpace { pool }.into());
         }
-        if self.sha256.is_some() {
-            self.hash.update(&data);
+        if let Some((_, hash)) = &mut self.check {
+            hash.update(&data);
         }
         let written = self.file.write_all(&data).await;
         written.map_err(|source| file_error(&self.received.0, source))
@@ -226,10 +225,12 @@ impl ImageUpload {
         if self.bytes != self.announced_bytes {
             return Err(self.size_mismatch_error());
         }
-        let found = Checksum::from_hash(&self.hash.finalize());
-        match self.sha256.filter(|expected| *expected != found) {
-            None => Ok(self.received),
-            Some(expected) => Err(PullError::Checksum { expected, found }),
+        let Some((expected, hash)) = self.check else {
+            return Ok(self.received);
+        };
+        match Checksum::from_hash(&hash.finalize()) {
+            found if found == expected => Ok(self.received),
+            found => Err(PullError::Checksum { expected, found }),
         }
     }
 
@@ -250,7 +251,7 @@ impl ImageManager {
         &self,
         pool: &PoolName,
         announced_bytes: u64,
-        sha256: Option<Checksum>,
+        checksum: Option<Checksum>,
     ) -> Result<ImageUpload, PullError> {
         let (directory, available_bytes) = self.available_space(pool).await?;
         let path = directory.join(self.partial_file_name(&format!("upload-{}", Uuid::new_v4())));
@@ -267,8 +268,7 @@ impl ImageManager {
             file,
             bytes: 0,
             announced_bytes,
-            hash: Sha256::new(),
-            sha256,
+            check: checksum.map(|checksum| (checksum.clone(), checksum.hasher())),
         })
     }
 

@@ -31,12 +31,17 @@ impl Checksum {
         named.or(only).map(|(_, checksum)| checksum.clone())
     }
 
-    /// Computes the checksum of a local file with the same algorithm.
-    pub(super) fn compute_for_file(&self, path: &Path) -> io::Result<Self> {
-        let mut hash: Box<dyn DynDigest> = match self.0.len() {
+    /// A hash with the same algorithm.
+    pub fn hasher(&self) -> Box<dyn DynDigest + Send + Sync> {
+        match self.0.len() {
             64 => Box::new(Sha256::default()),
             _ => Box::new(Sha512::default()),
-        };
+        }
+    }
+
+    /// Computes the checksum of a local file with the same algorithm.
+    pub(super) fn compute_for_file(&self, path: &Path) -> io::Result<Self> {
+        let mut hash = self.hasher();
         let mut file = pool_fs::open(path)?;
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {

@@ -97,6 +97,9 @@ for kind in gz xz zst bz2 zip; do
 done
 refuses 'no checksum is known' plasmavmc image import http://$PUBLISHER/plain.qcow2
 plasmavmc image import http://$PUBLISHER/plain.qcow2 --sha256 $(sha256sum <$LAB/publisher/plain.qcow2 | cut -c1-64)
+sent=$LAB/publisher/from-gz.img.gz
+refuses 'the wrong file' plasmavmc image import $sent --name sent --sha256 $(sha512sum </dev/null | cut -c1-128)
+plasmavmc image import $sent --name sent --sha256 $(sha512sum <$sent | cut -c1-128)
 head -c 100 $LAB/publisher/from-xz.img.xz >cut.img.xz
 refuses 'incomplete or damaged' plasmavmc image import cut.img.xz
 ";
