@@ -99,7 +99,7 @@ impl CephFirmware<'_> {
         let state = self.newest().await?;
         Ok(self
             .files
-            .run_io(move |files| files.install_parts(state, &missing.0))
+            .run_io(move |files| files.add_missing(state, &missing.0))
             .await?)
     }
 

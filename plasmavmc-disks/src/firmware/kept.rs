@@ -13,19 +13,14 @@ use std::io;
 use std::sync::Arc;
 
 use plasmavmc_core::firmware::predecessor_pools;
-use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
-use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::{FirmwarePart, VmId, VmSpec};
 
 use super::ceph::CephFirmware;
-use super::{FirmwareFiles, if_exists, only_parts, parts_of, write_state};
+use super::{FirmwareFiles, parts_of, remove_parts};
 use crate::context::{DiskContext, StorageError};
 use crate::pools::driver::DriverError;
 use crate::pools::identity::PoolError;
-
-/// In the order of [`FirmwareFiles::live_paths`].
-const PARTS: [FirmwarePart; 2] = [FirmwarePart::UefiVars, FirmwarePart::Tpm];
 
 /// The state of a deleted VM, and where it goes.
 #[derive(Debug)]
@@ -103,7 +98,10 @@ impl KeptFirmware<'_> {
     /// Only after the new VM has got the volumes, because others may ask for them too.
     pub async fn take_over(&self) -> Result<(), DriverError> {
         let (source, wanted) = (self.source.clone(), self.wanted.clone());
-        let copy = move |target: &FirmwareFiles| copy_missing_parts(&source, target, &wanted);
+        let copy = move |target: &FirmwareFiles| {
+            target.add_missing(source.read()?, &wanted)?;
+            target.parts()
+        };
         let taken = self.target.run_io(copy).await?;
         if let Some(target) = &self.target_in_ceph {
             target.save().await?;
@@ -113,41 +111,12 @@ impl KeptFirmware<'_> {
             }
         }
         let parts = &self.wanted - &self.lost;
-        self.source.run_io(move |source| remove_parts(source, &parts)).await?;
+        self.source
+            .run_io(move |source| remove_parts(&source.live_paths(), &parts))
+            .await?;
         if let Some(source) = &self.source_in_ceph {
             source.remove().await?;
         }
         Ok(())
     }
-}
-
-/// Each part gets its name only when it is complete. Returns the parts that the target then has.
-fn copy_missing_parts(
-    source: &FirmwareFiles,
-    target: &FirmwareFiles,
-    wanted: &BTreeSet<FirmwarePart>,
-) -> io::Result<BTreeSet<FirmwarePart>> {
-    let missing = wanted - &target.parts()?;
-    let state = only_parts(source.read()?, &missing);
-    let found = parts_of(&state);
-    let live = target.live_paths();
-    let partial = live.clone().map(|path| path.with_added_extension("partial"));
-    write_state(partial.clone(), only_parts(state, &found))?;
-    for (part, (from, to)) in PARTS.iter().zip(partial.iter().zip(&live)) {
-        if found.contains(part) {
-            layers::rename_durably(from, to)?;
-        }
-    }
-    target.parts()
-}
-
-fn remove_parts(files: &FirmwareFiles, parts: &BTreeSet<FirmwarePart>) -> io::Result<()> {
-    let [vars, tpm] = files.live_paths();
-    if parts.contains(&FirmwarePart::UefiVars) {
-        layers::remove_if_exists(&vars)?;
-    }
-    if parts.contains(&FirmwarePart::Tpm) {
-        if_exists(pool_fs::remove_dir_all(tpm))?;
-    }
-    Ok(())
 }

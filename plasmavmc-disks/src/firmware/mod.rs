@@ -42,6 +42,8 @@ pub const UEFI_VARS: &str = "uefi-vars";
 const TPM_PREFIX: &str = "tpm-";
 /// The file with the keys of a TPM. Without it, swtpm makes a new TPM.
 const TPM_KEYS: &str = "tpm-tpm2-00.permall";
+/// In the order of [`FirmwareFiles::live_paths`].
+const PARTS: [FirmwarePart; 2] = [FirmwarePart::UefiVars, FirmwarePart::Tpm];
 const SNAPSHOT_INFIX: &str = ".snapshot-";
 /// The variables have 528 KiB, and a full TPM has less than 200.
 const MAX_STATE_BYTES: usize = 1000 << 10;
@@ -105,12 +107,16 @@ pub struct FirmwareFiles {
 impl FirmwareFiles {
     /// `None`: the VM has no volume on this host.
     pub fn new(pools: &Pools, vm: VmId, names: impl IntoIterator<Item = PoolName>) -> Option<Self> {
-        let pools = names.into_iter().filter_map(|name| pools.directory(&name));
-        Some(Self {
-            vm,
-            pools: pools.collect(),
-        })
-        .filter(|files| !files.pools.is_empty())
+        let pools: Vec<PathBuf> = names.into_iter().filter_map(|name| pools.directory(&name)).collect();
+        let (first, others) = pools.split_first()?;
+        Some(Self::in_directories(vm, first, others))
+    }
+
+    /// The state belongs in `first`, and may still be in one of the `others`.
+    pub fn in_directories(vm: VmId, first: &Path, others: &[PathBuf]) -> Self {
+        let mut pools = vec![first.to_owned()];
+        pools.extend(others.iter().filter(|other| other.as_path() != first).cloned());
+        Self { vm, pools }
     }
 
     pub async fn run_io<T: Send + 'static>(
@@ -121,13 +127,14 @@ impl FirmwareFiles {
         blocking_io(move || work(&files)).await
     }
 
-    /// A file stays in the pool in which it was created.
+    /// A file stays in the pool in which it was created, until [`Self::gather`] moves it.
     fn path(&self, name: &str) -> PathBuf {
         let found = self.pools.iter().map(|pool| pool.join(name)).find(|path| path.exists());
         found.unwrap_or_else(|| self.pools[0].join(name))
     }
 
-    fn live_paths(&self) -> [PathBuf; 2] {
+    /// The file with the UEFI variables, and the directory of the TPM.
+    pub fn live_paths(&self) -> [PathBuf; 2] {
         [Volume::uefi_vars_file(self.vm), tpm_state_name(self.vm)].map(|name| self.path(&name))
     }
 
@@ -191,9 +198,37 @@ impl FirmwareFiles {
         Ok(parts)
     }
 
-    /// Takes these parts from another copy of the state. Only while the VM has no QEMU on this host.
-    pub fn install_parts(&self, state: FirmwareState, parts: &BTreeSet<FirmwarePart>) -> io::Result<()> {
-        write_state(self.live_paths(), only_parts(state, parts))
+    /// Takes the `wanted` parts that are missing here from another copy of the state, as far as that has them. Each
+    /// gets its name only when it is complete, so this can be repeated after a crash.
+    pub fn add_missing(&self, state: FirmwareState, wanted: &BTreeSet<FirmwarePart>) -> io::Result<()> {
+        let added = &(wanted & &parts_of(&state)) - &self.parts()?;
+        let live = self.live_paths();
+        let partial = live.clone().map(|path| path.with_added_extension("partial"));
+        remove_parts(&partial, &added)?;
+        write_state(partial.clone(), only_parts(state, &added))?;
+        // What has such a name is an empty file, or a directory without keys.
+        remove_parts(&live, &added)?;
+        for (part, (from, to)) in PARTS.iter().zip(partial.iter().zip(&live)) {
+            if added.contains(part) {
+                layers::rename_durably(from, to)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves these parts into the first pool, unless it has them. Only while the VM has no QEMU on any host.
+    pub fn gather(&self, wanted: &BTreeSet<FirmwarePart>) -> io::Result<()> {
+        let Some(second) = self.pools.get(1) else {
+            return Ok(());
+        };
+        let first = Self::in_directories(self.vm, &self.pools[0], &[]);
+        let missing = wanted - &first.parts()?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let others = Self::in_directories(self.vm, second, &self.pools[2..]);
+        first.add_missing(others.read()?, &missing)?;
+        remove_parts(&others.live_paths(), &missing)
     }
 
     /// The newest state of a replica, whether it is installed or not.
@@ -283,12 +318,8 @@ impl FirmwareFiles {
     }
 
     pub fn remove(&self) -> io::Result<()> {
-        let [vars, tpm] = self.live_paths();
-        if_exists(pool_fs::remove_dir_all(tpm))?;
-        let mut files = self
-            .list_snapshots()?
-            .into_values()
-            .chain([vars, self.archive_path(None)]);
+        remove_parts(&self.live_paths(), &PARTS.into())?;
+        let mut files = self.list_snapshots()?.into_values().chain([self.archive_path(None)]);
         files.try_for_each(|file| layers::remove_if_exists(&file))
     }
 
@@ -306,6 +337,14 @@ impl FirmwareFiles {
             ))
         }))
     }
+}
+
+/// `paths` are in the order of [`PARTS`].
+fn remove_parts(paths: &[PathBuf; 2], parts: &BTreeSet<FirmwarePart>) -> io::Result<()> {
+    for (_, path) in PARTS.iter().zip(paths).filter(|(part, _)| parts.contains(*part)) {
+        if_exists(pool_fs::remove_dir_all(path))?;
+    }
+    Ok(())
 }
 
 /// The variables keep their inode, because the QEMU of an incoming migration may just have opened them.
@@ -426,6 +465,31 @@ mod tests {
         files.store_archive(None, &encode_archive(state))?;
         assert!(pool_fs::is_refusal(&files.install_received().unwrap_err()));
         assert_eq!(fs::read_to_string(secret)?, "of the host");
+        Ok(())
+    }
+
+    #[test]
+    fn a_state_moves_to_the_first_pool_and_follows_no_link_that_is_in_its_way() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let [old, new, host] = ["old", "new", "host"].map(|name| directory.path().join(name));
+        [&old, &new, &host].into_iter().try_for_each(fs::create_dir)?;
+        pool_fs::register(&new);
+        let vm = VmId::from_uuid(uuid::Uuid::new_v4());
+        let [left, moved] = [&old, &new].map(|pool| FirmwareFiles::in_directories(vm, pool, &[]));
+        let state = |byte: u8| FirmwareState::from([UEFI_VARS, TPM_KEYS].map(|name| (name.to_owned(), vec![byte])));
+        left.add_missing(state(7), &PARTS.into())?;
+        fs::write(host.join("tpm2-00.permall"), "of the host")?;
+        std::os::unix::fs::symlink(&host, new.join(format!("tpm.{vm}.state.partial")))?;
+        let both = FirmwareFiles::in_directories(vm, &new, &[new.clone(), old.clone()]);
+        for _ in 0..2 {
+            both.gather(&PARTS.into())?;
+            assert_eq!(moved.read()?, state(7));
+            assert_eq!((fs::read_dir(&old)?.count(), fs::read_dir(&new)?.count()), (0, 2));
+        }
+        assert_eq!(fs::read_to_string(host.join("tpm2-00.permall"))?, "of the host");
+        // No part that exists is replaced.
+        moved.add_missing(state(8), &PARTS.into())?;
+        assert_eq!(moved.read()?, state(7));
         Ok(())
     }
 

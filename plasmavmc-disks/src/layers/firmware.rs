@@ -93,7 +93,7 @@ impl DiskManager {
                     Ok(Some(Transaction::new().with_decision(decision)))
                 })
                 .await?;
-                files.run_io(move |files| files.install_parts(state, &parts)).await?;
+                files.run_io(move |files| files.add_missing(state, &parts)).await?;
             }
             if missing.is_empty() {
                 return Ok(());

@@ -13,7 +13,7 @@
 //!   disk_space           the free space of the pools
 //!   volumes              the disks of a VM: created once, and removed with it
 //!   migration            carries the memory of a running VM to another host
-//!   uefi_vars, tpm       the boot entries of a guest, and its TPM, beside its first disk
+//!   firmware             the boot entries of a guest, and its TPM, beside its first disk
 //!   pool_volumes         all volumes in the pools, also those that no VM has any more
 //!   probe                whether a pool that is configured as shared really is
 //!   claims               files beside the disks of a leased VM: which host starts it
@@ -28,6 +28,7 @@ mod console;
 mod devices;
 mod disk_ownership;
 mod disk_space;
+mod firmware;
 mod hardware;
 mod heartbeat;
 mod installer;
@@ -51,8 +52,6 @@ pub fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 
 #[cfg(test)]
 mod tests;
-mod tpm;
-mod uefi_vars;
 mod vms;
 mod volumes;
 

@@ -377,13 +377,7 @@ impl Provisioner {
         };
         self.fence_old_writers(*id, spec.own_pools()).await?;
         placed.images = self.prepare_images(start, &facts, &placed).await?;
-        if let Some(firmware) = self.ceph_firmware(*id, spec) {
-            firmware.load().await?;
-        }
-        if let Some(missing) = self.missing_firmware(*id, spec).await? {
-            return Err(StartError::FirmwareMissing(missing));
-        }
-        placed.uefi_vars = self.ensure_uefi_vars(start).await?;
+        placed.uefi_vars = self.prepare_firmware(start).await?;
         self.finish_plan(start, facts, placed, lease).await
     }
 
@@ -403,7 +397,7 @@ impl Provisioner {
         for disk in &start.spec.disks {
             placed = add_disk_layers(placed, disk).await?;
         }
-        placed.uefi_vars = self.incoming_uefi_vars(start).await?;
+        placed.uefi_vars = self.ensure_uefi_vars(start).await?;
         placed.incoming = Some(incoming);
         // The guard has to know where a later host claims the VM, even if this one never gets to write its own claim.
         let (id, pools) = (start.id, self.pools.writable_shared_dirs(&start.spec));
@@ -501,7 +495,7 @@ impl Provisioner {
             .await?)
     }
 
-    pub(super) fn task_join_error(&self, action: &'static str, stopped: tokio::task::JoinError) -> StartError {
+    fn task_join_error(&self, action: &'static str, stopped: tokio::task::JoinError) -> StartError {
         let (path, source) = (self.config.state_dir.clone(), stopped.into());
         StartError::Image(ImageError::Io { action, path, source })
     }

@@ -78,6 +78,7 @@ impl Provisioner {
         }
         // Otherwise the start does this, after it has checked that nothing is lost.
         if self.required_firmware(start.id).is_empty() {
+            self.gather_firmware(start).await?;
             // New variables would hide the loss from the start. An empty directory for the TPM does not.
             if kept.is_none_or(|kept| !kept.lost.contains(&FirmwarePart::UefiVars)) {
                 self.ensure_uefi_vars(start).await?;

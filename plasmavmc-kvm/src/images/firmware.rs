@@ -1,14 +1,8 @@
-//! The host's UEFI firmware, and each VM's own copy of its variables.
+//! The host's UEFI firmware, and the templates of its variables.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::ImageError;
-use super::make::PartialImage;
-use super::probe::{ImageUsage, ProbedImage, probe_image, with_io_timeout};
-use crate::argv::{ImageMedium, UefiFirmware, UefiFirmwares};
-use crate::pool_fs;
-use crate::refused::{PreflightError, PreflightReason};
+use crate::argv::{UefiFirmware, UefiFirmwares};
 
 /// The directories that distributions install it in: Debian and its derivatives, then Fedora and its derivatives.
 const OVMF_DIRECTORIES: &[&str] = &["/usr/share/OVMF", "/usr/share/edk2/ovmf"];
@@ -62,76 +56,6 @@ impl UefiFirmware {
     }
 }
 
-/// The outcome of preparing a VM's own UEFI variables.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum UefiVarsOutcome {
-    Kept,
-    /// There were none, so they were created from the template.
-    New,
-    /// This file has those of firmware with another layout, which this firmware would erase.
-    Incompatible(PathBuf),
-}
-
-/// Creates the VM's copy of the firmware's variables, if it has none yet. An existing copy is kept: it holds the
-/// guest's boot entries. `earlier` lists former paths, from which an existing copy is moved.
-pub async fn ensure_uefi_vars(
-    firmware: &UefiFirmware,
-    copy: &Path,
-    earlier: &[PathBuf],
-) -> Result<UefiVarsOutcome, ImageError> {
-    let refuse = |reason| ImageError::from(PreflightError::new("firmware", reason));
-    let template = tokio::fs::metadata(&firmware.vars_template).await;
-    let template_bytes = template.ok().map(|file| file.len());
-    let fits = |probe: &ProbedImage| {
-        probe.medium == ImageMedium::File && template_bytes.is_none_or(|bytes| bytes == probe.bytes)
-    };
-    match probe_image(copy, ImageUsage::WRITE).await {
-        Ok(probe) if probe.medium != ImageMedium::File => {
-            return Err(refuse(PreflightReason::NotAFile { path: copy.to_owned() }));
-        }
-        Ok(probe) if fits(&probe) => return Ok(UefiVarsOutcome::Kept),
-        Ok(_) => return Ok(UefiVarsOutcome::Incompatible(copy.to_owned())),
-        Err(PreflightReason::Missing { .. }) => {}
-        Err(reason) => return Err(refuse(reason)),
-    }
-    for path in earlier {
-        match probe_image(path, ImageUsage::WRITE).await {
-            Ok(probe) if fits(&probe) => {
-                copy_or_move(path, copy, true).await?;
-                return Ok(UefiVarsOutcome::Kept);
-            }
-            // New variables would replace these permanently, because this path is never checked again.
-            Ok(_) => return Ok(UefiVarsOutcome::Incompatible(path.clone())),
-            Err(PreflightReason::Missing { .. }) => {}
-            Err(reason) => return Err(refuse(reason)),
-        }
-    }
-    copy_or_move(&firmware.vars_template, copy, false).await?;
-    Ok(UefiVarsOutcome::New)
-}
-
-async fn copy_or_move(from: &Path, to: &Path, is_move: bool) -> Result<(), ImageError> {
-    let (source, target) = (from.to_owned(), to.to_owned());
-    let copied = with_io_timeout(to, move || -> Result<(), ImageError> {
-        let wanted_bytes = source.metadata().map_or(0, |file| file.len());
-        let mut partial =
-            PartialImage::create(&target, wanted_bytes).map_err(|reason| PreflightError::new("firmware", reason))?;
-        let copied = pool_fs::open(&source).and_then(|mut from| io::copy(&mut from, &mut partial.file));
-        let finished = copied.and_then(|_| partial.commit());
-        finished.map_err(|source| ImageError::Io {
-            action: "create",
-            path: target,
-            source,
-        })?;
-        if is_move {
-            // If this fails, the file stays until its VM is deleted.
-            let _ = pool_fs::remove_file(&source);
-        }
-        Ok(())
-    });
-    copied.await.map_err(|reason| PreflightError::new("firmware", reason))?
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,38 +88,5 @@ mod tests {
             firmware.prefer_vars_template(&path(preferred));
             assert_eq!(firmware.vars_template, path(expected));
         }
-    }
-
-    #[tokio::test]
-    async fn variables_are_created_once_then_kept_and_moved_to_a_new_place() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = |name: &str| directory.path().join(name);
-        let firmware = UefiFirmware {
-            code: path("code"),
-            vars_template: path("template"),
-        };
-        std::fs::write(&firmware.vars_template, "empty").unwrap();
-        let check = async |name: &str, earlier: &[PathBuf], expected: UefiVarsOutcome, text: &str| {
-            let kept = ensure_uefi_vars(&firmware, &path(name), earlier).await.unwrap();
-            assert_eq!(kept, expected, "{name}");
-            assert_eq!(std::fs::read_to_string(path(name)).unwrap(), text, "{name}");
-        };
-        check("vars", &[], UefiVarsOutcome::New, "empty").await;
-        std::fs::write(path("vars"), "entry").unwrap();
-        check("vars", &[path("template")], UefiVarsOutcome::Kept, "entry").await;
-        check(
-            "moved",
-            &[path("missing"), path("vars")],
-            UefiVarsOutcome::Kept,
-            "entry",
-        )
-        .await;
-        assert!(!path("vars").exists());
-        std::fs::write(path("moved"), "of other firmware").unwrap();
-        let incompatible = UefiVarsOutcome::Incompatible(path("moved"));
-        check("moved", &[], incompatible.clone(), "of other firmware").await;
-        let elsewhere = ensure_uefi_vars(&firmware, &path("vars"), &[path("moved")]).await;
-        assert_eq!(elsewhere.unwrap(), incompatible);
-        assert_eq!(directory.path().read_dir().unwrap().count(), 2);
     }
 }

@@ -269,7 +269,7 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
 pub(super) struct PartialImage {
     path: PathBuf,
     target: PathBuf,
-    pub file: File,
+    file: File,
 }
 
 impl PartialImage {

@@ -29,7 +29,6 @@ use crate::program::{ProcessLimits, ProgramError, run};
 use crate::refused::{FormatName, PreflightError, PreflightReason};
 
 pub use content::DiskContent;
-pub use firmware::{UefiVarsOutcome, ensure_uefi_vars};
 pub use make::{ImageError, write_protect};
 pub use verified::VerifiedDisk;
 

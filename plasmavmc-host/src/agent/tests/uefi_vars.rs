@@ -55,7 +55,7 @@ pub(super) async fn take_over_firmware(host: &Provisioner, heir: &StartAttempt) 
 
 /// Checks where the variables of a VM are, and what is in them.
 async fn check(host: &Provisioner, start: &StartAttempt, file: PathBuf, text: &str) {
-    assert_eq!(host.ensure_uefi_vars(start).await.unwrap().as_ref(), Some(&file));
+    assert_eq!(host.prepare_firmware(start).await.unwrap().as_ref(), Some(&file));
     assert_eq!(fs::read_to_string(&file).unwrap(), text);
 }
 
@@ -72,11 +72,12 @@ fn boot_entries_are_there_on_every_host_that_has_the_disk() {
         host.config.state_dir = place.directory.join("other-host");
         check(&host, &start, file.clone(), "entry").await;
         fs::write(&file, "of other firmware").unwrap();
-        let refused = host.ensure_uefi_vars(&start).await.unwrap_err();
+        let refused = host.prepare_firmware(&start).await.unwrap_err();
         assert!(
             refused.is_permanent() && refused.to_string().contains("another size"),
             "{refused}"
         );
+        assert_eq!(fs::read_to_string(&file).unwrap(), "of other firmware");
         assert!(!host.local_uefi_vars_path(start.id).exists());
     });
 }
