@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::firmware::{MissingFirmware, recovery_decision, recovery_sources};
@@ -13,12 +14,11 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_proto::node::{ReadFirmwareStateRequest, StoreFirmwareStateRequest};
+use plasmavmc_store::Transaction;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{boottime_ms, wall_ms};
-use plasmavmc_store::{Transaction, task};
 use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::stage::needed_tags;
 use super::{DiskManager, DisksError};
@@ -27,7 +27,6 @@ use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive, parts_of};
 /// Long enough for a restart of the replica's server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-const NEW_VMS_INTERVAL: Duration = Duration::from_millis(500);
 
 impl DiskManager {
     pub(crate) fn firmware_files(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareFiles, DisksError> {
@@ -260,31 +259,27 @@ impl DiskManager {
     }
 
     /// Flushes every change of a running VM, so that a power cut does not lose it. Runs until it is dropped.
-    pub(super) async fn flush_firmware_loop(&self) {
-        let mut tasks = BTreeMap::new();
-        loop {
-            let machines = self.machines.lock().clone();
-            tasks.retain(|(vm, attempt), _| {
-                machines
-                    .get(vm)
-                    .is_some_and(|machine| machine.key().attempt == *attempt)
-            });
-            for (vm, machine) in machines {
-                let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
-                if spec.has_firmware_state()
-                    && let Ok(files) = self.firmware_files(vm, &spec)
-                {
-                    tasks
-                        .entry((vm, machine.key().attempt))
-                        .or_insert_with(|| AbortOnDropHandle::new(task::spawn(flush_changes(self.clone(), vm, files))));
-                }
+    pub(super) async fn flush_firmware_changes(&self) {
+        let running = || {
+            let mut running = BTreeMap::new();
+            for (vm, machine) in self.machines.lock().iter() {
+                let spec = Arc::clone(&machine.state().borrow().spec);
+                running.extend(
+                    spec.has_firmware_state()
+                        .then_some(((*vm, machine.key().attempt), spec)),
+                );
             }
-            sleep(NEW_VMS_INTERVAL).await;
-        }
+            running
+        };
+        self.supervise(running, |(vm, _), spec| flush_changes(self.clone(), vm, spec))
+            .await;
     }
 }
 
-async fn flush_changes(disks: DiskManager, vm: VmId, files: FirmwareFiles) {
+async fn flush_changes(disks: DiskManager, vm: VmId, spec: Arc<VmSpec>) {
+    let Some(files) = disks.context.firmware_files(vm, &spec) else {
+        return;
+    };
     let flush = async || {
         files.run_io(FirmwareFiles::flush).await?;
         let Some(firmware) = disks.context.ceph_firmware_of(vm) else {

@@ -10,7 +10,7 @@
 //!
 //! Must never: answer a read with anything but the backup's data.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,12 +28,10 @@ use plasmavmc_kvm::file;
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
 use plasmavmc_kvm::nbd::NbdSession;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::task;
-use plasmavmc_types::{Disk, LiveRestore, VmId};
+use plasmavmc_types::{Disk, LiveRestore, OperationId, VmId};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::pacer::Pacer;
 use super::{DiskManager, DisksError, VmPaths, discard_part_on_error, open_chains};
@@ -63,7 +61,7 @@ struct ChunkReader {
 
 impl DiskManager {
     /// Runs a task for each live restore on this host, until it is dropped.
-    pub(super) async fn live_restore_loop(&self) {
+    pub(super) async fn run_live_restores(&self) {
         let local = |(id, vm): (&VmId, &VmView)| {
             let record = vm.live_restore().filter(|_| vm.host() == Some(self.host))?;
             Some((
@@ -71,27 +69,18 @@ impl DiskManager {
                 record.clone(),
             ))
         };
-        let mut tasks = BTreeMap::new();
-        let mut changes = self.context.cache.content_changes();
-        loop {
-            let restores: BTreeMap<_, _> = self.with_view(|view| view.vms.iter().filter_map(local).collect());
-            tasks.retain(|key, _| restores.contains_key(key));
-            for (key @ (vm, _, incarnation), record) in restores {
-                let restorer = || Restorer {
-                    disks: self.clone(),
-                    vm,
-                    record,
-                    incarnation,
-                    reader: Mutex::default(),
-                };
-                tasks
-                    .entry(key)
-                    .or_insert_with(|| AbortOnDropHandle::new(task::spawn(restorer().run())));
-            }
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
+        let restores = || self.with_view(|view| view.vms.iter().filter_map(local).collect());
+        let restore = |(vm, _, incarnation): (VmId, OperationId, u64), record: LiveRestore| {
+            let restorer = Restorer {
+                disks: self.clone(),
+                vm,
+                record,
+                incarnation,
+                reader: Mutex::default(),
+            };
+            restorer.run()
+        };
+        self.supervise(restores, restore).await;
     }
 }
 

@@ -82,8 +82,8 @@ impl DiskManager {
         tokio::join!(
             self.supervise_owners(),
             self.sweep_loop(),
-            self.flush_firmware_loop(),
-            self.live_restore_loop(),
+            self.flush_firmware_changes(),
+            self.run_live_restores(),
             self.context.revoke_nfs_locks(),
             Arc::clone(&self.context).maintain_fences()
         );
@@ -132,6 +132,28 @@ impl DiskManager {
                 }
             }
             let _ = timeout(POLL_INTERVAL, self.owners.has_request.notified()).await;
+        }
+    }
+
+    /// Runs one task for each key that `wanted` returns, and aborts it when the key is gone. This is for work that can
+    /// wait neither for an owner, nor for the pools that [`Self::supervise_owners`] measures.
+    pub(super) async fn supervise<K: Ord + Copy, V, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        wanted: impl Fn() -> BTreeMap<K, V>,
+        run: impl Fn(K, V) -> F,
+    ) {
+        let mut tasks = BTreeMap::<K, AbortOnDropHandle<()>>::new();
+        let mut changes = self.context.cache.content_changes();
+        loop {
+            let current = wanted();
+            tasks.retain(|key, _| current.contains_key(key));
+            for (key, value) in current {
+                let start = || AbortOnDropHandle::new(task::spawn(run(key, value)));
+                tasks.entry(key).or_insert_with(start);
+            }
+            if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
+                return;
+            }
         }
     }
 
