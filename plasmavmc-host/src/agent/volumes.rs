@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use plasmavmc_core::firmware::predecessor;
 use plasmavmc_core::pools::abandoned_volumes;
 use plasmavmc_disks::firmware::kept::KeptFirmware;
-use plasmavmc_kvm::argv::{ImageMedium, QemuCapabilities, VmResources};
+use plasmavmc_kvm::argv::{ImageMedium, VmResources};
 use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
@@ -48,7 +48,11 @@ impl Provisioner {
             fields.disks.retain(|disk| !is_skipped(disk));
         });
         let rest = rest.map_err(|invalid| StartError::Machine(MachineError::Invalid(invalid)))?;
-        self.preflight_before_growing(&rest, &facts, &placed).await?;
+        // Growing cannot be undone, so it has to wait until nothing else is refused.
+        match self.preflight(&rest, &facts, &placed).await {
+            Err(StartError::Refused(refusals)) if refusals.iter().all(|refused| is_yet_to_grow(&rest, refused)) => {}
+            checked => drop(checked?),
+        }
         self.check_backing_files(spec).await?;
         let kept_firmware = self.kept_firmware(start).await?;
         for (index, disk) in spec.disks.iter().enumerate().filter(|(_, disk)| is_missing(disk)) {
@@ -86,31 +90,6 @@ impl Provisioner {
             self.ensure_tpm_state(start).await?;
         }
         Ok(())
-    }
-
-    /// Checks volumes that are yet to grow at the size that they have. Growing cannot be undone, so it has to wait until
-    /// nothing is refused.
-    async fn preflight_before_growing(
-        &self,
-        spec: &VmSpec,
-        facts: &QemuCapabilities,
-        placed: &VmResources,
-    ) -> Result<(), StartError> {
-        let refusals = match self.preflight(spec, facts, placed).await {
-            Err(StartError::Refused(refusals)) => refusals,
-            checked => return checked.map(drop),
-        };
-        let as_found = spec.edit(|fields| {
-            for (index, disk) in fields.disks.iter_mut().enumerate() {
-                if let Some(found_mb) = found_size_mb(&refusals, index).filter(|_| disk.own_volume().is_some()) {
-                    disk.size_mb = disk.size_mb.min(found_mb);
-                }
-            }
-        });
-        match as_found {
-            Ok(as_found) if as_found != *spec => self.preflight(&as_found, facts, placed).await.map(drop),
-            _ => Err(StartError::Refused(refusals)),
-        }
     }
 
     /// The firmware state of a deleted VM that this start takes over. Only the first volumes of a VM bring one along.
@@ -204,15 +183,22 @@ impl Provisioner {
     }
 }
 
-/// The actual size of a disk that was refused for its size.
-fn found_size_mb(refusals: &[PreflightError], index: usize) -> Option<u64> {
-    let field = format!("disks[{index}].size_mb");
-    refusals.iter().find_map(|refused| match refused.reason {
-        PreflightReason::SizeMismatch { found_bytes, .. } if refused.field == field => {
-            Some(found_bytes.div_ceil(1 << 20))
-        }
-        _ => None,
-    })
+/// Whether a refusal only says that a volume is smaller than its disk. The size of a disk is checked last.
+fn is_yet_to_grow(spec: &VmSpec, refused: &PreflightError) -> bool {
+    let PreflightReason::SizeMismatch {
+        requested_bytes,
+        found_bytes,
+        ..
+    } = refused.reason
+    else {
+        return false;
+    };
+    let mut volumes = spec
+        .disks
+        .iter()
+        .enumerate()
+        .filter(|(_, disk)| disk.own_volume().is_some());
+    found_bytes < requested_bytes && volumes.any(|(index, _)| refused.field == format!("disks[{index}].size_mb"))
 }
 
 /// Adds the layers of a disk that is in use on another host. Only its headers can be checked.

@@ -127,8 +127,9 @@ impl QemuImg {
                     lowest = (&sealed.path, check_qcow2(layer, &sealed.path, &probe).map_err(refuse)?);
                 }
                 check_backing(lowest.0, &lowest.1, below.as_deref()).map_err(refuse)?;
-                check_size(layer, path, header.size_bytes).map_err(refuse)?;
                 self.inspect(&layer.field, path, layer.format, probe.medium).await?;
+                // Last, so that this refusal hides no other one from a caller that is about to grow the disk.
+                check_size(layer, path, header.size_bytes).map_err(refuse)?;
             }
         }
         Ok(ResolvedImage {
