@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use plasmavmc_core::vms::files::locations_by_field;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{DiskLocation, VmSpec};
@@ -59,25 +60,16 @@ impl HostFilePolicy {
 }
 
 fn referenced_files(spec: &VmSpec) -> Vec<(String, &Path)> {
-    let mut locations: Vec<(String, &DiskLocation)> = Vec::new();
-    for (index, disk) in spec.disks.iter().enumerate() {
-        // A whole disk is locked instead, which fails if the host uses it.
-        if disk.whole_disk_id().is_none() {
-            locations.push((format!("disks[{index}].location"), &disk.location));
-        }
-        let images = disk.backing.iter().enumerate();
-        locations.extend(
-            images.map(|(layer, image)| (format!("disks[{index}].backing[{layer}].location"), &image.location)),
-        );
-    }
-    for (index, cdrom) in spec.cdroms.iter().enumerate() {
-        if let Some(image) = &cdrom.image {
-            locations.push((format!("cdroms[{index}].image"), image));
-        }
-    }
-    let files = locations.into_iter().filter_map(|(field, location)| match location {
-        DiskLocation::File { path } => Some((field, path.as_path())),
-        DiskLocation::Volume { .. } => None,
+    // A whole disk is locked instead, which fails if the host uses it.
+    let whole = spec
+        .disks
+        .iter()
+        .enumerate()
+        .filter(|(_, disk)| disk.whole_disk_id().is_some());
+    let whole: Vec<String> = whole.map(|(index, _)| format!("disks[{index}].location")).collect();
+    let files = locations_by_field(spec).filter_map(|(field, location)| match location {
+        DiskLocation::File { path } if !whole.contains(&field) => Some((field, path.as_path())),
+        _ => None,
     });
     let mut files: Vec<_> = files.collect();
     if let Some(boot) = &spec.direct_boot {

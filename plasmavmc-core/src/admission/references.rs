@@ -10,6 +10,7 @@ use std::fmt::Display;
 use plasmavmc_types::{BridgeName, DiskLocation, HostInfo, NicNetwork, VmSpec};
 
 use crate::view::ClusterView;
+use crate::vms::files::locations_by_field;
 
 /// The fields that contain such names, and what is wrong with each. Names that the VM had before are accepted.
 pub fn unknown_resources(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
@@ -45,7 +46,7 @@ fn unknown_pools(
     let pools = hosts.iter().flat_map(|facts| [&facts.pools, &facts.absent_pools]);
     let pools: BTreeSet<_> = pools.flatten().chain(view.pools.keys()).collect();
     let had = before.map(VmSpec::pools).unwrap_or_default();
-    let unknown = disk_locations(requested).filter_map(|(field, location)| match location {
+    let unknown = locations_by_field(requested).filter_map(|(field, location)| match location {
         DiskLocation::Volume { pool, .. } if !pools.contains(pool) && !had.contains(pool) => Some((
             field,
             not_found_message("pool", pool, "does not exist on any host", &pools),
@@ -71,18 +72,6 @@ fn host_reports(view: &ClusterView) -> Option<Vec<&HostInfo>> {
         .filter(|host| host.record.is_some() && !host.is_witness());
     let reports: Option<Vec<_>> = hosts.map(|host| Some(&host.heartbeat.as_ref()?.value.facts)).collect();
     reports.filter(|hosts| !hosts.is_empty())
-}
-
-fn disk_locations(spec: &VmSpec) -> impl Iterator<Item = (String, &DiskLocation)> {
-    let disks = spec.disks.iter().enumerate().flat_map(|(index, disk)| {
-        let backing = disk.backing.iter().enumerate();
-        let backing =
-            backing.map(move |(layer, image)| (format!("disks[{index}].backing[{layer}].location"), &image.location));
-        std::iter::once((format!("disks[{index}].location"), &disk.location)).chain(backing)
-    });
-    let cdroms = spec.cdroms.iter().enumerate();
-    let cdroms = cdroms.filter_map(|(index, cdrom)| Some((format!("cdroms[{index}].image"), cdrom.image.as_ref()?)));
-    disks.chain(cdroms)
 }
 
 fn not_found_message(kind: &str, name: &impl Display, how: &str, available: &BTreeSet<&impl Display>) -> String {

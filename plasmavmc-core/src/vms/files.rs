@@ -128,6 +128,19 @@ impl fmt::Display for RequiredFile<'_> {
     }
 }
 
+/// [`VmSpec::disk_locations`], each with the field that names it.
+pub fn locations_by_field(spec: &VmSpec) -> impl Iterator<Item = (String, &DiskLocation)> {
+    let disks = spec.disks.iter().enumerate().flat_map(|(index, disk)| {
+        let backing = disk.backing.iter().enumerate();
+        let backing =
+            backing.map(move |(layer, image)| (format!("disks[{index}].backing[{layer}].location"), &image.location));
+        std::iter::once((format!("disks[{index}].location"), &disk.location)).chain(backing)
+    });
+    let cdroms = spec.cdroms.iter().enumerate();
+    let cdroms = cdroms.filter_map(|(index, cdrom)| Some((format!("cdroms[{index}].image"), cdrom.image.as_ref()?)));
+    disks.chain(cdroms)
+}
+
 /// The VM that uses a file of a host as a writable disk.
 pub fn vm_writing_to(view: &ClusterView, file: &Path) -> Option<VmId> {
     let writes_file =
