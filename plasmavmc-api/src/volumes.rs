@@ -3,14 +3,15 @@
 //! Must never: delete a volume that a VM references.
 
 use std::collections::BTreeMap;
-use std::iter::once;
 use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::code;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::replicas::record::detached_volumes;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
@@ -27,8 +28,8 @@ use crate::{Api, Member, find_optional_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the caretaker of a pool may take to remove a volume, which takes many commands. Less than a client waits.
-const CARETAKER_DELETE_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long the [`FirstHost`] may take to remove a volume, which can take many commands. Less than a client waits.
+const FIRST_DELETE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The server of a host.
 #[derive(Debug)]
@@ -171,18 +172,31 @@ fn split_aside_name<'a>(pool: &str, name: &'a str) -> Option<(&'a str, &'a str)>
     (!host.is_empty() && parse_aside_file(pool, file).is_some()).then_some((file, host))
 }
 
+/// The host that has to delete a volume before the others are asked.
+#[derive(Debug)]
+enum FirstHost {
+    /// Only its answer counts: to other hosts, an image that is being removed looks open in a program.
+    Caretaker(String),
+    /// The host of the VM from which the volume was removed. Only it knows whether the guest has released the disk, so
+    /// that the other hosts may close their replicas of it, and only it can free the name.
+    OfVm(String),
+}
+
 async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
     let backend = &member.backend;
     backend.catch_up().await?;
     let aside = split_aside_name(&request.pool, &request.name);
     let (file, only_host) = aside.unwrap_or((request.name.as_str(), ""));
-    let peers = backend.read_view(|view| {
+    let (peers, first, is_name_taken) = backend.read_view(|view| {
         if aside.is_none() {
             check_unused(view, &request)?;
         }
-        host_endpoints(view, only_host)
+        let caretaker = caretaker_name(view, &request.pool).map(FirstHost::Caretaker);
+        let first = caretaker.or_else(|| find_detached(view, &request).map(FirstHost::OfVm));
+        let parsed = parse_volume_file(&request.pool, &request.name);
+        let is_name_taken = parsed.is_some_and(|(volume, vm)| detached_volumes(view, vm).contains(&volume));
+        Ok::<_, ApiError>((host_endpoints(view, only_host)?, first, is_name_taken))
     })?;
-    let caretaker = backend.read_view(|view| caretaker_name(view, &request.pool));
     let ask = |address: Address, limit: Duration| {
         let request = DeleteVolumeRequest {
             pool: request.pool.clone(),
@@ -191,20 +205,12 @@ async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), Api
         let send = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
         async move { call(&member.tls.client_config, &address, limit, send).await }
     };
-    let (detached, is_name_taken) = backend.read_view(|view| {
-        let parsed = parse_volume_file(&request.pool, &request.name);
-        let is_name_taken = parsed.is_some_and(|(volume, vm)| detached_volumes(view, vm).contains(&volume));
-        (find_detached(view, &request), is_name_taken)
-    });
-    match detached.filter(|_| caretaker.is_none()) {
-        Some((volume, vm_host)) => delete_detached(&request, &volume, is_name_taken, peers, &vm_host, ask).await,
-        None => delete_on_hosts(&request, peers, caretaker, ask).await,
-    }
+    delete_on_hosts(&request, peers, first, is_name_taken, ask).await
 }
 
-/// The volume of a request if it was removed from a VM, and the name of that VM's host. The status does not count: the
-/// volume leaves it when that host has deleted its file, which is before the hosts of the replicas are asked.
-pub fn find_detached(view: &ClusterView, request: &DeleteVolumeRequest) -> Option<(Volume, String)> {
+/// The name of the VM's host, if the volume of a request was removed from a VM. The status does not count: the volume
+/// leaves it when that host has deleted its file, which is before the hosts of the replicas are asked.
+pub fn find_detached(view: &ClusterView, request: &DeleteVolumeRequest) -> Option<String> {
     let (volume, vm) = parse_volume_file(&request.pool, &request.name)?;
     let stored = view.vms.get(&vm)?;
     let host = stored.host()?;
@@ -214,47 +220,7 @@ pub fn find_detached(view: &ClusterView, request: &DeleteVolumeRequest) -> Optio
         record.pool == volume.pool && sources.any(|source| source.volume == volume.volume)
     });
     let is_detached = !is_move_target && matches!(owner_of(view, &volume, vm), VolumeOwner::Detached(_));
-    is_detached.then(|| (volume, view.host_name(host)))
-}
-
-/// The VM's host is asked first. Only it knows whether the guest has released the disk, so that the other hosts may close
-/// their replicas of it, and only it can free the name.
-async fn delete_detached<F>(
-    request: &DeleteVolumeRequest,
-    volume: &Volume,
-    is_name_taken: bool,
-    mut peers: Vec<HostEndpoint>,
-    vm_host: &str,
-    ask: impl Fn(Address, Duration) -> F,
-) -> Result<(), ApiError>
-where
-    F: Future<Output = Result<DeleteVolumeResponse, Status>>,
-{
-    let mut first = None;
-    if let Some(index) = peers.iter().position(|peer| peer.host == vm_host) {
-        let peer = peers.remove(index);
-        let answer = ask(peer.address.clone(), RESPONSE_TIMEOUT).await;
-        match answer {
-            Err(status) if status.code() == Code::FailedPrecondition => return Err(status.into()),
-            Err(status) if status.code() != Code::NotFound => {
-                let why = format!(
-                    "host {vm_host} has not confirmed that its VM has released it ({}). Try again later",
-                    status.message()
-                );
-                return Err(not_deletable_error(volume, Code::FailedPrecondition, why));
-            }
-            answer => first = Some((peer, answer)),
-        }
-    }
-    let answers = peers.iter().map(|peer| ask(peer.address.clone(), RESPONSE_TIMEOUT));
-    let answers = join_all(answers).await;
-    match merge_delete_results(request, first.into_iter().chain(peers.into_iter().zip(answers))) {
-        // The file was lost with a host, or moved aside. Only its name was left, which is free now.
-        Err(ApiError::VolumeNotFound { unreachable_hosts, .. }) if is_name_taken && unreachable_hosts.is_empty() => {
-            Ok(())
-        }
-        merged => merged,
-    }
+    is_detached.then(|| view.host_name(host))
 }
 
 /// The name of the host that looks after a pool, if it has one.
@@ -266,31 +232,46 @@ fn caretaker_name(view: &ClusterView, pool: &str) -> Option<String> {
     Some(host.to_string())
 }
 
-/// The caretaker deletes alone: to other hosts, an image that is being removed looks open in a program.
 async fn delete_on_hosts<F>(
     request: &DeleteVolumeRequest,
     mut peers: Vec<HostEndpoint>,
-    caretaker: Option<String>,
+    first: Option<FirstHost>,
+    is_name_taken: bool,
     ask: impl Fn(Address, Duration) -> F,
 ) -> Result<(), ApiError>
 where
     F: Future<Output = Result<DeleteVolumeResponse, Status>>,
 {
-    let mut decided = None;
-    if let Some(index) = peers.iter().position(|peer| caretaker.as_ref() == Some(&peer.host)) {
+    let mut answers = Vec::new();
+    if let Some(FirstHost::Caretaker(host) | FirstHost::OfVm(host)) = &first
+        && let Some(index) = peers.iter().position(|peer| peer.host == *host)
+    {
         let peer = peers.remove(index);
-        let answer = ask(peer.address.clone(), CARETAKER_DELETE_TIMEOUT).await;
-        if answer.as_ref().is_err_and(|status| status.code() != Code::NotFound) {
-            return merge_delete_results(request, once((peer, answer)));
+        let answer = ask(peer.address.clone(), FIRST_DELETE_TIMEOUT).await;
+        match answer {
+            Err(status) if status.code() == Code::FailedPrecondition => return Err(status.into()),
+            Err(status) if status.code() != Code::NotFound => {
+                let (name, why) = (&request.name, status.message());
+                let message = format!(
+                    "host {host} has to delete volume {name} first, and has not confirmed that ({why}). Try again"
+                );
+                return Err(rejection(code::Code::FailedPrecondition, "HOSTS_UNRESPONSIVE", message).into());
+            }
+            answer => answers.push((peer, answer)),
         }
-        decided = Some((peer, answer));
     }
-    // The others are asked even so, because the host of the VM must learn that the volume is gone.
-    let answers = peers.iter().map(|peer| ask(peer.address.clone(), RESPONSE_TIMEOUT));
-    let answers = join_all(answers).await;
-    match decided {
-        Some(decided) => merge_delete_results(request, once(decided)),
-        None => merge_delete_results(request, peers.into_iter().zip(answers)),
+    // They are asked also after a caretaker, because the host of the VM must learn that the volume is gone.
+    let others = peers.iter().map(|peer| ask(peer.address.clone(), RESPONSE_TIMEOUT));
+    let others = join_all(others).await;
+    if answers.is_empty() || !matches!(first, Some(FirstHost::Caretaker(_))) {
+        answers.extend(peers.into_iter().zip(others));
+    }
+    match merge_delete_results(request, answers.into_iter()) {
+        // The file was lost with a host, or moved aside. Only its name was left, which is free now.
+        Err(ApiError::VolumeNotFound { unreachable_hosts, .. }) if is_name_taken && unreachable_hosts.is_empty() => {
+            Ok(())
+        }
+        merged => merged,
     }
 }
 
@@ -503,58 +484,48 @@ mod tests {
         check(vec![used()], Some((Code::FailedPrecondition, "a QEMU has it open")));
     }
 
+    /// Deletes a volume on h1 and h2, which answer with these codes. Returns the success, and who was asked in turn.
+    async fn delete_with(first: FirstHost, is_name_taken: bool, [on_h1, on_h2]: [Code; 2]) -> (bool, String) {
+        let peer = |host: &str| HostEndpoint {
+            host: host.to_owned(),
+            address: format!("{host}:1").parse().unwrap(),
+        };
+        let asked = std::cell::RefCell::new(Vec::new());
+        let ask = |address: Address, _: Duration| {
+            let host = address.as_str()[..2].to_owned();
+            let code = if host == "h1" { on_h1 } else { on_h2 };
+            asked.borrow_mut().push(host);
+            std::future::ready(match code {
+                Code::Ok => Ok(DeleteVolumeResponse {}),
+                code => Err(Status::new(code, "no")),
+            })
+        };
+        let (request, peers) = (DeleteVolumeRequest::default(), vec![peer("h1"), peer("h2")]);
+        let deleted = delete_on_hosts(&request, peers, Some(first), is_name_taken, ask).await;
+        (deleted.is_ok(), asked.into_inner().join(" "))
+    }
+
     #[tokio::test]
     async fn the_caretaker_deletes_a_volume_and_only_then_the_others_are_told() {
-        for (code, expected) in [
-            (Code::Ok, &["h2:1", "h1:1"][..]),
-            (Code::FailedPrecondition, &["h2:1"][..]),
-        ] {
-            let peer = |host: &str| HostEndpoint {
-                host: host.to_owned(),
-                address: format!("{host}:1").parse().unwrap(),
-            };
-            let asked = std::cell::RefCell::new(Vec::new());
-            let ask = |address: Address, _: Duration| {
-                asked.borrow_mut().push(address.as_str().to_owned());
-                std::future::ready(match (address.as_str(), code) {
-                    ("h2:1", Code::Ok) => Ok(DeleteVolumeResponse {}),
-                    _ => Err(Status::failed_precondition("it is open")),
-                })
-            };
-            let (request, peers) = (DeleteVolumeRequest::default(), vec![peer("h1"), peer("h2")]);
-            let deleted = delete_on_hosts(&request, peers, Some("h2".to_owned()), ask).await;
-            assert_eq!(deleted.is_ok(), code == Code::Ok);
-            assert_eq!(asked.into_inner(), expected);
+        for (code, is_deleted, asked) in [(Code::Ok, true, "h2 h1"), (Code::FailedPrecondition, false, "h2")] {
+            let first = FirstHost::Caretaker("h2".to_owned());
+            let found = delete_with(first, false, [Code::FailedPrecondition, code]).await;
+            assert_eq!(found, (is_deleted, asked.to_owned()), "{code:?}");
         }
     }
 
     #[tokio::test]
     async fn replicas_of_a_removed_disk_are_deleted_only_after_the_host_of_its_vm_has_agreed() {
-        let (volume, _) = parse_volume_file("default", &format!("data.{}", vm_id(1))).unwrap();
-        for (code, is_name_taken, is_deleted, expected) in [
-            (Code::Ok, true, true, &["h2:1", "h1:1"][..]),
-            (Code::NotFound, true, true, &["h2:1", "h1:1"][..]),
-            (Code::NotFound, false, false, &["h2:1", "h1:1"][..]),
-            (Code::FailedPrecondition, true, false, &["h2:1"][..]),
-            (Code::Unavailable, true, false, &["h2:1"][..]),
+        for (code, is_name_taken, is_deleted, asked) in [
+            (Code::Ok, true, true, "h2 h1"),
+            (Code::NotFound, true, true, "h2 h1"),
+            (Code::NotFound, false, false, "h2 h1"),
+            (Code::FailedPrecondition, true, false, "h2"),
+            (Code::Unavailable, true, false, "h2"),
         ] {
-            let peer = |host: &str| HostEndpoint {
-                host: host.to_owned(),
-                address: format!("{host}:1").parse().unwrap(),
-            };
-            let asked = std::cell::RefCell::new(Vec::new());
-            let ask = |address: Address, _: Duration| {
-                asked.borrow_mut().push(address.as_str().to_owned());
-                std::future::ready(match (address.as_str(), code) {
-                    ("h2:1", Code::Ok) => Ok(DeleteVolumeResponse {}),
-                    ("h2:1", code) => Err(Status::new(code, "no")),
-                    _ => Err(Status::not_found("it is not here")),
-                })
-            };
-            let (request, peers) = (DeleteVolumeRequest::default(), vec![peer("h1"), peer("h2")]);
-            let deleted = delete_detached(&request, &volume, is_name_taken, peers, "h2", ask).await;
-            assert_eq!(deleted.is_ok(), is_deleted, "{code:?}");
-            assert_eq!(asked.into_inner(), expected);
+            let first = FirstHost::OfVm("h2".to_owned());
+            let found = delete_with(first, is_name_taken, [Code::NotFound, code]).await;
+            assert_eq!(found, (is_deleted, asked.to_owned()), "{code:?}");
         }
     }
 
