@@ -413,17 +413,15 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
             ..Event::new("pool.leftover", decision.text.clone())
         });
     }
-    if decision.kind == crate::firmware::DECISION_KIND {
-        let vm = decision.vm?;
-        let text = format!("VM {}: {}", view.vm_name(vm), decision.text);
-        return Some(Event::new("vm.firmware", text).with_vm(vm));
-    }
-    if decision.kind != crate::values::WAIT_DECISION_KIND {
-        return None;
-    }
+    let (kind, joint) = match decision.kind.as_str() {
+        crate::firmware::DECISION_KIND => ("vm.firmware", ":"),
+        crate::values::GIVE_UP_DECISION_KIND => ("vm.unstarted", ":"),
+        crate::values::WAIT_DECISION_KIND => ("vm.waits", " cannot start yet:"),
+        _ => return None,
+    };
     let vm = decision.vm?;
-    let text = format!("VM {} cannot start yet: {}", view.vm_name(vm), decision.text);
-    Some(Event::new("vm.waits", text).with_vm(vm))
+    let text = format!("VM {}{joint} {}", view.vm_name(vm), decision.text);
+    Some(Event::new(kind, text).with_vm(vm))
 }
 
 fn audit_event(view: &ClusterView, record: &AuditRecord) -> Event {

@@ -18,6 +18,8 @@ pub const DEFAULT_POOL: &str = "default";
 pub const WAIT_DECISION_KIND: &str = "wait";
 /// The kind of a decision that says what a host could not remove from a pool.
 pub(crate) const LEFTOVER_DECISION_KIND: &str = "leftover";
+/// The kind of the decision that a VM is not started again after a revert or a restore.
+pub(crate) const GIVE_UP_DECISION_KIND: &str = "give-up";
 
 /// The id of a value that exists once in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

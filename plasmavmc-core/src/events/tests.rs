@@ -240,7 +240,7 @@ fn what_a_host_has_left_in_a_pool_is_told() {
 }
 
 #[test]
-fn only_waiting_is_told_of_what_is_decided() {
+fn only_waiting_and_giving_up_are_told_of_what_is_decided() {
     let view = cluster().view;
     let decision = |kind: &str| Decision {
         at_ms: NOW_MS,
@@ -250,6 +250,12 @@ fn only_waiting_is_told_of_what_is_decided() {
         text: "no host fits".to_owned(),
         evidence: Vec::new(),
     };
+    let given_up = decision(crate::values::GIVE_UP_DECISION_KIND);
+    check(
+        &view,
+        Changed::Decision(&DecisionId { at_ms: 1, salt: 0 }, None, Some(&given_up)),
+        Some(("vm.unstarted", "VM vm1: no host fits")),
+    );
     let waits = decision(crate::values::WAIT_DECISION_KIND);
     check(
         &view,

@@ -13,7 +13,7 @@
 //! because its job has failed; start it after a user has stopped it.
 
 use plasmavmc_types::{
-    DiskTask, HostId, LiveRestore, OperationError, OperationId, OperationKind, Snapshot, VmId, VmState,
+    Decision, DiskTask, HostId, LiveRestore, OperationError, OperationId, OperationKind, Snapshot, VmId, VmState,
 };
 
 use super::action::VmAction;
@@ -22,6 +22,7 @@ use crate::code::Code;
 use crate::snapshots::{self, VmDisks};
 use crate::stored::Key;
 use crate::transaction::Transaction;
+use crate::values::GIVE_UP_DECISION_KIND;
 use crate::view::{ClusterView, HeartbeatAges, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::visible;
@@ -55,7 +56,7 @@ pub enum Step {
     /// The host gives the files their names, and then clears `replacing`.
     Rename,
     Start(Transaction),
-    /// The start is refused for good, so nobody tries it again.
+    /// The start is refused for good, so nobody tries it again. An event says why.
     GiveUp(Transaction, Rejection),
     Done,
 }
@@ -184,7 +185,21 @@ impl Replacement {
         let is_stopping = visible::vm(view, heartbeat_ages, self.vm).state == VmState::Stopping;
         let may_pass = is_stopping || refusal.code == Code::Aborted;
         match snapshots::edit_restore_points(view, self.vm, |points| points.stopped_by = None) {
-            Some(forget) if !may_pass => Ok(Step::GiveUp(forget, refusal)),
+            Some(forget) if !may_pass => {
+                // The job may be over, and a VM that is off is no problem in the status.
+                let decision = Decision {
+                    at_ms: now_ms,
+                    kind: GIVE_UP_DECISION_KIND.to_owned(),
+                    vm: Some(self.vm),
+                    host: None,
+                    text: format!(
+                        "it was stopped for a revert or a restore, and cannot be started again: {}",
+                        refusal.message
+                    ),
+                    evidence: Vec::new(),
+                };
+                Ok(Step::GiveUp(forget.with_decision(decision), refusal))
+            }
             _ => Err(refusal),
         }
     }

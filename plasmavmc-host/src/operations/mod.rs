@@ -114,6 +114,7 @@ pub async fn run_scheduler(backend: Backend) {
 
     loop {
         ticks.tick().await;
+        // A refusal that lasts becomes an event. Until then, the VM shows the operation or the stop that is in the way.
         for left in backend.cache.read(|view| Replacement::abandoned(view, backend.host)) {
             if let Err(error) = replace::take_step(backend, &left).await {
                 tracing::debug!(vm = %left.vm, %error, "VM restart is still pending");

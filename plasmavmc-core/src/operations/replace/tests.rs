@@ -255,6 +255,9 @@ fn a_start_is_tried_again_while_the_vm_stops_but_not_after_a_lasting_refusal() {
     let cause = PauseCause::Requested;
     world.report(ObservedState::Paused { cause });
     assert_eq!(world.finish(), "give up");
+    let told = &world.cluster.view.decisions.values().next_back().unwrap().value;
+    assert_eq!(told.vm, Some(vm_id(1)));
+    assert!(told.text.contains("cannot be started again: "), "{}", told.text);
 }
 
 #[test]
