@@ -89,13 +89,20 @@ pub fn must_keep_disks(vm: &VmView) -> bool {
 }
 
 /// Whether a VM is gone for good: no record of it is left, and no other VM has yet to take over one of its disks.
-pub fn is_vm_gone(view: &ClusterView, vm: VmId) -> bool {
+fn is_vm_gone(view: &ClusterView, vm: VmId) -> bool {
     !view.vm_records().any(|record| {
         let status = view.vms.get(&record.id()).and_then(|it| it.status.as_ref());
         let is_taken = |volume: Volume| status.is_some_and(|status| status.value.volumes.contains(&volume));
         let mut disks = record.spec().disks.iter();
         record.id() == vm || disks.any(|disk| disk.kept_from == Some(vm) && !disk.own_volume().is_some_and(is_taken))
     })
+}
+
+/// Whether the other files of a VM in a pool may go with this volume, if it is the VM's last one there. The firmware
+/// state of a first disk that is kept in another pool may be among them, so then only the UEFI variables take them along.
+pub fn may_remove_rest(view: &ClusterView, vm: VmId, volume: &Volume) -> bool {
+    let firmware = view.kept_disks.get(&vm).and_then(|kept| kept.value.firmware.as_ref());
+    is_vm_gone(view, vm) && (volume.is_uefi_vars() || firmware.is_none_or(|(first, _)| first.pool == volume.pool))
 }
 
 /// The files of dropped images that no VM names.
@@ -255,6 +262,23 @@ mod tests {
             &new_owner.change_vm(3, |record| record.delete().unwrap()),
             "kept of vm1",
         );
+    }
+
+    #[test]
+    fn a_volume_in_another_pool_does_not_take_the_firmware_state_of_the_first_disk_along() {
+        let mut cluster = Cluster::with_hosts(1).with_kept_disks(1, crate::samples::host_id(1));
+        let may_remove = |cluster: &Cluster, pool: &str, volume: &str| {
+            let (pool, volume) = (PoolName::new(pool).unwrap(), ShortName::new(volume).unwrap());
+            may_remove_rest(&cluster.view, vm_id(1), &Volume { pool, volume })
+        };
+        assert!(may_remove(&cluster, "other", "data"));
+        let kept = cluster.view.kept_disks.get_mut(&vm_id(1)).unwrap();
+        kept.value.firmware = Some((
+            root().own_volume().unwrap(),
+            [plasmavmc_types::FirmwarePart::Tpm].into(),
+        ));
+        assert!(!may_remove(&cluster, "other", "data"));
+        assert!(may_remove(&cluster, "other", "uefi-vars") && may_remove(&cluster, "default", "root"));
     }
 
     #[test]

@@ -117,9 +117,9 @@ impl PoolVolumes {
         self.run_in_pool(location, driver.exists(&path)).await
     }
 
-    /// Removes a volume or a file that was moved aside, unless the caller has stopped waiting. With the last of these of a
-    /// VM that is gone, its UEFI variables and the state of its TPM are removed, too.
-    pub async fn remove(&self, pool: &PoolName, name: &str, vm: VmId, is_vm_deleted: bool) -> Result<(), VolumeError> {
+    /// Removes a volume or a file that was moved aside, unless the caller has stopped waiting. If it is the VM's last one
+    /// in the pool, `with_rest` also removes the VM's other files there, such as its firmware state.
+    pub async fn remove(&self, pool: &PoolName, name: &str, vm: VmId, with_rest: bool) -> Result<(), VolumeError> {
         let Some(location) = self.drivers.pools.location(pool) else {
             return Ok(());
         };
@@ -129,7 +129,7 @@ impl PoolVolumes {
             driver.remove(&path).await?;
             let is_disk =
                 |other: &VolumeInfo| other.vm == vm && (other.aside_name.is_some() || !other.volume.is_uefi_vars());
-            if is_vm_deleted && !driver.list_quickly().await?.iter().any(is_disk) {
+            if with_rest && !driver.list_quickly().await?.iter().any(is_disk) {
                 driver.remove_vm(vm).await?;
             }
             Ok(())

@@ -4,7 +4,7 @@ use plasmavmc_api::error::ApiError;
 use plasmavmc_api::volumes::{
     check_unused, find_detached, not_deletable_error, not_found, parse_aside_file, parse_volume_file,
 };
-use plasmavmc_core::vms::volumes::is_vm_gone;
+use plasmavmc_core::vms::volumes::may_remove_rest;
 use plasmavmc_kvm::machine::QemuPhase;
 use plasmavmc_proto::api::{DeleteVolumeRequest, ListVolumesRequest, ListVolumesResponse, PoolVolume};
 use plasmavmc_store::chain::error_chain;
@@ -79,9 +79,9 @@ pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> 
             return Err(not_found(request, Vec::new()));
         }
         local.backend.catch_up().await?;
-        let is_gone = local.backend.cache.read(|view| is_vm_gone(view, vm));
-        let is_gone = is_gone && local.backend.cache.unreadable_count() == 0;
-        return volumes.remove(pool, name, vm, is_gone).await.map_err(failed);
+        let with_rest = local.backend.cache.read(|view| may_remove_rest(view, vm, &volume));
+        let with_rest = with_rest && local.backend.cache.unreadable_count() == 0;
+        return volumes.remove(pool, name, vm, with_rest).await.map_err(failed);
     }
     local.backend.catch_up().await?;
     if local.backend.cache.read(|view| find_detached(view, request).is_some()) {
@@ -99,15 +99,15 @@ pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> 
     }
     // The record is read after the file: a file is created only after the record of its VM.
     local.backend.catch_up().await?;
-    let is_gone = local.backend.cache.read(|view| {
+    let with_rest = local.backend.cache.read(|view| {
         check_unused(view, request)?;
-        Ok::<_, ApiError>(is_vm_gone(view, vm))
+        Ok::<_, ApiError>(may_remove_rest(view, vm, &volume))
     })?;
     if local.backend.cache.unreadable_count() > 0 {
         let why = "its host cannot read some records written by a newer version: upgrade that host first";
         return Err(not_deletable_error(&volume, Code::FailedPrecondition, why.to_owned()));
     }
-    volumes.remove(pool, name, vm, is_gone).await.map_err(failed)?;
+    volumes.remove(pool, name, vm, with_rest).await.map_err(failed)?;
     volumes.notify_deleted(volume, vm).await;
     Ok(())
 }
