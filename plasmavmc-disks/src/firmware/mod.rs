@@ -198,6 +198,11 @@ impl FirmwareFiles {
         Ok(parts)
     }
 
+    /// Whether [`Self::remove`] has something to remove, apart from snapshots.
+    pub fn exists(&self) -> bool {
+        self.live_paths().iter().any(|path| path.exists()) || self.archive_path(None).exists()
+    }
+
     /// Takes the `wanted` parts that are missing here from another copy of the state, as far as that has them. Each
     /// gets its name only when it is complete, so this can be repeated after a crash.
     pub fn add_missing(&self, state: FirmwareState, wanted: &BTreeSet<FirmwarePart>) -> io::Result<()> {

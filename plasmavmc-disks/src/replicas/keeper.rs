@@ -326,6 +326,15 @@ impl Keeper {
                 files.follow_disk_changes().await?;
                 files.firmware.run_io(FirmwareFiles::install_received).await?;
             }
+            // A dropped replica that has no disks, as after a discard, still has its firmware state to delete.
+            if let Some(dropped) = replica_set.replica(self.deps.host).filter(|own| own.is_surplus)
+                && id.is_none()
+                && !replica_set.is_deleted()
+                && replica_set.primary() != self.deps.host
+                && files.firmware.run_io(|firmware| Ok(firmware.exists())).await?
+            {
+                return Ok((Some(dropped.id), files));
+            }
             Ok((id, files))
         };
         (found.replica_id, found.files) = match inspected.await {

@@ -49,14 +49,15 @@ fn a_stopped_vm_gets_a_replica_with_every_branch_of_its_snapshots() {
 }
 
 #[test]
-fn a_replica_whose_disks_cannot_be_created_keeps_its_firmware_state() {
+fn a_replica_whose_disks_cannot_be_created_keeps_its_firmware_state_until_it_is_dropped() {
     with_a_witness(async |cluster, _| {
         // A directory with the name of a layer cannot be removed to make way for the new disk.
         let steps = "create --disk pool=default,size=8M; plasmavmc vm snapshot create db one
             mkdir ${POOLS[2]}/$(basename $(ls ${POOLS[1]}/*.layer-* | head -1))
             volume=$(volumes 1); vars=${POOLS[2]}/uefi-vars.${volume##*.}; echo entry >$vars
             plasmavmc vm update db --replicas 2; plasmavmc vm start db
-            soon says 'cannot sync: .*Is a directory' plasmavmc cluster status; grep entry $vars";
+            soon says 'cannot sync: .*Is a directory' plasmavmc cluster status; grep entry $vars
+            plasmavmc vm update db --replicas 1; soon test ! -e $vars";
         script(cluster, 0, steps).await
     });
 }
