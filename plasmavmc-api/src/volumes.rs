@@ -24,6 +24,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::caller::scope_of;
 use crate::error::{ApiError, RpcResult, to_rpc_result};
+use crate::vms::removed_volumes::holders;
 use crate::{Api, Member, find_optional_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
@@ -77,6 +78,24 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
             .for_each(|volume| annotate_owner(view, volume));
     });
     Ok(listed)
+}
+
+/// A volume that was removed from a VM and that no host lists, as `POOL/FILE`. So a host that is offline may have it.
+pub async fn find_unlisted_volume(member: &Member) -> Result<Option<String>, ApiError> {
+    let mut removed: Vec<(VmId, Volume)> = Vec::new();
+    member.backend.read_view(|view| {
+        for (id, _) in view.vms.iter().filter(|(_, vm)| !vm.is_deleted()) {
+            let volumes = detached_volumes(view, *id).into_iter();
+            removed.extend(volumes.filter(|it| !view.is_shared_pool(&it.pool)).map(|it| (*id, it)));
+        }
+    });
+    if !removed.is_empty() {
+        let listed = list(member, &Scope::All, ListVolumesRequest::default()).await?;
+        removed.retain(|(vm, volume)| holders(&listed, *vm, volume).is_empty());
+    }
+    Ok(removed
+        .first()
+        .map(|(vm, volume)| format!("{}/{}", volume.pool, volume.file_name(*vm))))
 }
 
 /// The VM that a listed volume was created for.

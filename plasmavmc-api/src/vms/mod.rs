@@ -6,6 +6,7 @@
 //!   auto_pull   a new VM whose image the cluster does not have yet
 //!   clone     a new VM with the specification of another one
 //!   update    changes its specification, under a generation
+//!   removed_volumes   refuses an update that adds a volume again which is on another host
 //!   action    start, stop, delete and all other orders: admitted by core::lifecycle, one transaction
 //!   recover   continues a VM with an older replica of its disks
 //!   read      get, list, explain
@@ -20,6 +21,7 @@ mod hardware;
 mod images;
 pub mod read;
 mod recover;
+pub(crate) mod removed_volumes;
 pub mod service;
 pub mod update;
 pub mod watch;

@@ -115,7 +115,9 @@ impl VmService for Api {
 
     async fn update_vm(&self, request: Request<UpdateVmRequest>) -> RpcResult<Vm> {
         let caller = Caller::from_request(&request);
-        to_rpc_result(update::update(&self.backend(&request)?, request.into_inner(), caller).await)
+        let backend = self.backend(&request)?;
+        super::removed_volumes::check_update(self, &backend, request.get_ref(), caller.role).await?;
+        to_rpc_result(update::update(&backend, request.into_inner(), caller).await)
     }
 
     async fn preview_vm_update(&self, request: Request<UpdateVmRequest>) -> RpcResult<api::VmUpdatePreview> {

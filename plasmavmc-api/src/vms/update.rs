@@ -123,7 +123,7 @@ pub async fn preview(
 }
 
 /// A request is merged while the cache is locked, and each path copies its field.
-fn check_request_size(request: &api::UpdateVmRequest) -> Result<(), ApiError> {
+pub(super) fn check_request_size(request: &api::UpdateVmRequest) -> Result<(), ApiError> {
     request.spec.iter().try_for_each(check_size)?;
     let mut checks = Validator::new("update");
     let paths = request.update_mask.as_ref().map_or(0, |mask| mask.paths.len());
@@ -188,7 +188,7 @@ fn changes_nics(request: &api::UpdateVmRequest) -> bool {
 }
 
 /// The current record, and the new specification.
-fn next_spec(
+pub(super) fn next_spec(
     backend: &Backend,
     view: &ClusterView,
     role: Role,

@@ -6,6 +6,7 @@
 
 use chainfire::proto::cluster_server::Cluster as _;
 use chainfire::service::ClusterService as MemberService;
+use plasmavmc_api::volumes::find_unlisted_volume;
 use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
 use plasmavmc_core::failover::protection::has_quorum;
 use plasmavmc_core::images::unstarted_clone;
@@ -36,8 +37,20 @@ pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<()
 pub(super) async fn find_removable(place: &Member, host: &str, is_dead: bool) -> Result<RemovableHost, ApiError> {
     let backend = &place.backend;
     backend.catch_up().await?;
-    backend
-        .read_with_heartbeats(|view, heartbeat_ages| check_removable(view, heartbeat_ages, backend.host, host, is_dead))
+    let candidate = backend.read_with_heartbeats(|view, heartbeat_ages| {
+        check_removable(view, heartbeat_ages, backend.host, host, is_dead)
+    })?;
+    let record = &candidate.record.value;
+    if !is_dead
+        && !record.is_witness()
+        && let Some(volume) = find_unlisted_volume(place).await?
+    {
+        let host = record.name().to_string();
+        let vms = format!("possibly the only copy of volume {volume}, which was removed from its VM");
+        let remedy = "with this host online, delete the volume, or migrate the VM there and add the volume to it again";
+        return Err(ClusterError::HostHasVms { host, vms, remedy }.into());
+    }
+    Ok(candidate)
 }
 
 pub(super) async fn remove_found(place: &Member, candidate: &RemovableHost, is_dead: bool) -> Result<(), ApiError> {

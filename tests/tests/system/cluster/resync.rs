@@ -120,6 +120,16 @@ mod slow {
     }
 
     #[test]
+    fn a_removed_volume_is_not_added_again_on_another_host_than_its_own() {
+        with_a_witness(async |cluster, _| {
+            let steps = "create --disk pool=default,size=8M,name=a --disk pool=default,size=8M,name=b
+                plasmavmc vm stop db --force; plasmavmc vm update db --remove b; plasmavmc vm migrate db h2 --cold
+                soon refuses 'is on host h1: migrate' plasmavmc vm update db --disk pool=default,size=8M,name=b,volume=db-b";
+            script(cluster, 0, steps).await
+        });
+    }
+
+    #[test]
     fn a_vm_migrates_away_from_a_replica_that_cannot_be_repaired_which_is_then_rebuilt() {
         // The sampler of the other tests would take the two QEMUs of a migration for a double run.
         with(NamespaceCluster::build_rebootable(2), async |cluster| {

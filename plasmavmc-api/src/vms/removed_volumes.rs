@@ -1,0 +1,92 @@
+//! A volume that was removed from a VM stays on its host when the VM moves. Only the pools know which host that is.
+
+use plasmavmc_core::replicas::record::detached_volumes;
+use plasmavmc_proto::api::volume_service_server::VolumeService;
+use plasmavmc_proto::api::{ListVolumesRequest, ListVolumesResponse, UpdateVmRequest};
+use plasmavmc_types::{Role, VmId, Volume};
+use tonic::{Request, Status};
+
+use super::update::{check_request_size, next_spec};
+use crate::{Api, ApiError, Backend};
+
+/// Refuses an update that gives a VM such a volume again on another host.
+pub async fn check_update(api: &Api, backend: &Backend, request: &UpdateVmRequest, role: Role) -> Result<(), Status> {
+    check_request_size(request)?;
+    let readded = backend.read_view(|view| {
+        // The update itself says why it is refused.
+        let (stored, spec) = next_spec(backend, view, role, request).ok()?;
+        let vm = stored.value.id();
+        let volumes = &detached_volumes(view, vm) & &spec.own_volumes();
+        let host = view.host_name(view.vms.get(&vm)?.host()?);
+        (!volumes.is_empty()).then_some((vm, volumes, host))
+    });
+    let Some((vm, volumes, host)) = readded else {
+        return Ok(());
+    };
+    let listed = api.list_volumes(Request::new(ListVolumesRequest::default())).await?;
+    match volumes
+        .iter()
+        .find_map(|volume| why_elsewhere(listed.get_ref(), vm, volume, &host))
+    {
+        Some(problem) => Err(ApiError::invalid_field("disks", problem).into()),
+        None => Ok(()),
+    }
+}
+
+/// The hosts that have listed a volume of a VM.
+pub fn holders<'a>(listed: &'a ListVolumesResponse, vm: VmId, volume: &Volume) -> &'a [String] {
+    let name = volume.file_name(vm);
+    let found = listed
+        .volumes
+        .iter()
+        .find(|it| it.pool == volume.pool.as_str() && it.name == name);
+    found.map(|found| found.hosts.as_slice()).unwrap_or_default()
+}
+
+/// `None`: the VM's host may have the volume, or no host has it.
+fn why_elsewhere(listed: &ListVolumesResponse, vm: VmId, volume: &Volume, host: &str) -> Option<String> {
+    let (hosts, prefix) = (holders(listed, vm, volume), format!("host {host}:"));
+    if hosts.iter().any(|other| other == host) || listed.missing.iter().any(|why| why.starts_with(&prefix)) {
+        return None;
+    }
+    let place = match hosts.first() {
+        Some(other) => format!("is on host {other}"),
+        None => format!("may be on a host that cannot be asked ({})", listed.missing.first()?),
+    };
+    Some(format!(
+        "include {volume}, which was removed from the VM earlier, and {place}: migrate the VM to that host first, or \
+         delete the volume to get an empty disk"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_proto::api::PoolVolume;
+    use plasmavmc_store::samples::vm_id;
+
+    use super::*;
+
+    #[test]
+    fn a_removed_volume_is_added_again_only_on_a_host_that_may_have_it() {
+        let (volume, vm) = Volume::from_file_name(&"default".parse().unwrap(), &format!("data.{}", vm_id(1))).unwrap();
+        let check = |hosts: &[&str], missing: &[&str], expected: &str| {
+            let found = PoolVolume {
+                pool: "default".to_owned(),
+                name: volume.file_name(vm),
+                hosts: hosts.iter().map(ToString::to_string).collect(),
+                ..PoolVolume::default()
+            };
+            let listed = ListVolumesResponse {
+                volumes: vec![found],
+                missing: missing.iter().map(ToString::to_string).collect(),
+            };
+            let why = why_elsewhere(&listed, vm, &volume, "h1").unwrap_or_default();
+            assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{why}");
+        };
+        check(&["h2"], &[], "is on host h2: migrate the VM");
+        check(&[], &["host h2: it is off"], "cannot be asked (host h2: it is off)");
+        check(&["h1", "h2"], &[], "");
+        check(&["h2"], &["host h1: a pool hangs"], "");
+        check(&[], &[], "");
+    }
+}
