@@ -6,8 +6,8 @@ use plasmavmc_types::{OperationId, ReplicaEpoch, ScrubReport};
 
 use super::compare::Comparison;
 use super::{
-    Action, CLUSTER_BYTES, Checksums, DiskFiles, Failure, LayerName, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS, Role,
-    Urgency,
+    Action, CLUSTER_BYTES, Checksums, DiskFiles, Failure, LayerName, Merge, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS,
+    Role, Urgency,
 };
 use crate::replicas::ReplicaSet;
 use crate::snapshots::seals::TrustedSeals;
@@ -97,6 +97,15 @@ impl Scrubber {
         Some(Action::Repair(layer, damaged, newer))
     }
 
+    /// A merged layer goes on with the position of the lower one, so the upper one must be verified by then.
+    pub fn would_skip(&self, files: &[DiskFiles], merge: &Merge) -> bool {
+        let position = |tag: &String| {
+            let disk = files.iter().find(|disk| disk.name == merge.upper.disk)?;
+            self.current.as_ref()?.positions.get(&disk.layers.get(tag)?.table?.id)
+        };
+        position(&merge.lower).is_some() && position(&merge.upper.tag) != Some(&None)
+    }
+
     pub fn add_damage(&mut self, layer: &LayerName, damaged: Checksums) {
         if !damaged.is_empty() {
             self.found.disks.insert(layer.disk.clone());
@@ -130,13 +139,17 @@ impl Scrub {
             Urgency::Background
         };
         let sealed = || files.iter().flat_map(DiskFiles::sealed);
-        for (name, layer) in sealed() {
+        let unfinished = Vec::from_iter(sealed().filter_map(|(name, layer)| {
             // Without a table, only the metadata can be checked. Its damage may be the reason.
             let id = layer.table.map(|it| it.id);
-            if let Some(from) = id.and_then(|id| self.positions.get(&id).copied()).unwrap_or(Some(0)) {
-                self.at = id;
-                return Action::Verify(name, from, urgency);
-            }
+            let from = id.and_then(|id| self.positions.get(&id).copied()).unwrap_or(Some(0))?;
+            Some((from, layer.used_bytes, name, id))
+        }));
+        // Small layers are finished first, because their merges wait for that.
+        let smallest = unfinished.iter().min_by_key(|(_, bytes, ..)| *bytes);
+        if let Some((from, _, name, id)) = unfinished.iter().find(|(from, ..)| *from == 0).or(smallest) {
+            self.at = *id;
+            return Action::Verify(name.clone(), *from, urgency);
         }
         let (trusted, peers) = (TrustedSeals::for_vm(input.view, input.vm), input.peers());
         for (name, layer) in sealed().filter(|_| !peers.is_empty()) {

@@ -43,13 +43,14 @@ fn files_with_tags([upper, lower]: [&str; 2], upper_mb: u64, has_tables: bool) -
 
 /// Runs a round on the VM's host, and returns its actions apart from the preparations.
 fn round(owner: &mut Owner, cluster: &Cluster, day: u64, execute: impl FnMut(&Action) -> Outcome) -> Vec<Action> {
-    round_at(owner, cluster, day * DAY_MS, execute)
+    round_at(owner, cluster, day * DAY_MS, None, execute)
 }
 
 fn round_at(
     owner: &mut Owner,
     cluster: &Cluster,
     at_ms: u64,
+    load: Option<WriteLoad>,
     mut execute: impl FnMut(&Action) -> Outcome,
 ) -> Vec<Action> {
     let input = OwnerInput {
@@ -58,7 +59,7 @@ fn round_at(
         host: host_id(1),
         role: role(&cluster.view, vm_id(1), host_id(1)).unwrap(),
         now_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + at_ms,
-        load: None,
+        load,
         pool: None,
         is_sending: false,
         scrub_days: 30,
@@ -163,7 +164,7 @@ fn the_checkpoint_after_a_repair_is_tried_ever_less_often_until_it_succeeds() {
     change(&mut cluster, 1, |points| points.scrubs = [(host_id(1), report)].into());
     let mut tried_at_s = Vec::new();
     for at_s in (0..600).step_by(5) {
-        let actions = round_at(&mut owner, &cluster, at_s * 1000, |action| match action {
+        let actions = round_at(&mut owner, &cluster, at_s * 1000, None, |action| match action {
             Action::Inspect => Outcome::Inspected(files(1, true)),
             Action::Checkpoint(_) if at_s < 100 => failure(false),
             _ => Outcome::Done,
@@ -294,6 +295,44 @@ fn without_a_replica_a_scrub_reads_the_old_data_before_a_merge_overwrites_it() {
         let has_merged = actions.iter().any(|it| matches!(it, Action::Merge(_)));
         assert_eq!(has_merged, merges, "{actions:?}");
     }
+}
+
+#[test]
+fn no_merge_waits_for_a_scrub_while_the_guest_fills_the_pool() {
+    let mut found = files(1, true);
+    found[0].headroom_bytes = 300 << 20;
+    found[0].layers.get_mut(ACTIVE).unwrap().used_bytes = 200 << 20;
+    let actions = round(&mut Owner::default(), &running(), 30, |action| match action {
+        Action::Inspect => Outcome::Inspected(found.clone()),
+        Action::Merge(_) | Action::Verify(..) => Outcome::Postponed,
+        _ => Outcome::Done,
+    });
+    assert!(actions.iter().any(|it| matches!(it, Action::Merge(_))), "{actions:?}");
+}
+
+#[test]
+fn a_merge_in_the_middle_of_a_scrub_waits_until_the_upper_layer_is_verified() {
+    let (cluster, mut owner, mut done) = (replicated(), Owner::default(), Vec::new());
+    for _ in 0..4 {
+        // No merge begins until the load of the guest is known.
+        let load = (!done.is_empty()).then(WriteLoad::default);
+        round_at(&mut owner, &cluster, 30 * DAY_MS, load, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(1, true)),
+            Action::Merge(_) => {
+                done.push("merge".to_owned());
+                failure(false)
+            }
+            Action::Verify(layer, from, _) => {
+                done.push(format!("{} {from}", layer.tag));
+                Outcome::Verified(Verification {
+                    next_cluster: (*from == 0).then_some(9),
+                    ..Verification::default()
+                })
+            }
+            _ => Outcome::Done,
+        });
+    }
+    assert_eq!(done[..4], ["lower 0", "upper 0", "upper 9", "merge"]);
 }
 
 #[test]

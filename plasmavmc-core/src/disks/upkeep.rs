@@ -183,15 +183,19 @@ impl Owner {
         // Replicas are sealed together, by checkpoints. A VM that is off may start on another host at any time.
         let may_seal = input.role == Role::Running && trusted.checkpoints.is_empty();
         let kept = snapshots::kept_tags(input.view, input.vm);
-        let action = files.iter().find_map(|disk| {
-            let step = next_compaction(input, disk, &kept);
-            step.filter(|it| may_seal || !matches!(it, Action::Seal(_)))
-        })?;
         let (held_bytes, layers) = changes_since(files, trusted, None);
-        let can_wait = matches!(&action, Action::Merge(merge) if merge.urgency != Urgency::Urgent);
-        if can_wait && layers < seals::LONG_CHAIN_LAYERS && waits_for_scrub(input) {
-            return None;
-        }
+        let action = files.iter().find_map(|disk| {
+            let active = disk.layers.get(ACTIVE)?;
+            let can_wait =
+                layers < seals::LONG_CHAIN_LAYERS && !space::is_seal_urgent(active.used_bytes, disk.headroom_bytes);
+            next_compaction(input, disk, &kept).filter(|step| match step {
+                Action::Merge(merge) if can_wait && merge.urgency != Urgency::Urgent => {
+                    !waits_for_scrub(input) && !self.scrub.would_skip(files, merge)
+                }
+                Action::Seal(_) => may_seal,
+                _ => true,
+            })
+        })?;
         // A merge frees at most what the layers hold. If that matters, it cannot wait for a quiet guest.
         let waits_for_guest = input.role == Role::Running
             && !input.peers().is_empty()
