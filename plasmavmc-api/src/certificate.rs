@@ -4,7 +4,6 @@
 
 use plasmavmc_core::certificate;
 use plasmavmc_core::certificate::{AcmeChallenge, AcmeSettings, CertificateRecord, IssuedCertificate};
-use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_identity::{CertificateError, PublicCertificate, is_dns_name};
@@ -13,6 +12,7 @@ use plasmavmc_proto::api::acme_settings::Challenge;
 use plasmavmc_proto::api::certificate_service_server::CertificateService;
 use plasmavmc_proto::api::{GetCertificateRequest, RenewCertificateRequest, SetCertificateRequest};
 use plasmavmc_store::clock::wall_ms;
+use plasmavmc_types::Reason;
 use tonic::{Request, Response};
 
 use crate::Api;
@@ -184,7 +184,7 @@ impl CertificateService for Api {
         let changed = backend.change(|view| {
             if certificate::record(view).is_none_or(|record| record.acme.is_none()) {
                 let message = "the certificate does not come from ACME: set up ACME, or upload a new one".to_owned();
-                return Err(rejection(Code::FailedPrecondition, "NO_ACME", message).into());
+                return Err(rejection(Reason::NoAcme, message).into());
             }
             Ok(Some(certificate::edit(view, |record| record.is_requested = true)))
         });

@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU32;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::devices;
 use plasmavmc_core::failover::protection::{FailoverOutcome, has_quorum, simulate_failure};
 use plasmavmc_core::migration::{balance, drain};
@@ -19,7 +18,7 @@ use plasmavmc_proto::api::{
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
 use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator, WorkflowKind};
-use plasmavmc_types::{ShortName, VmId};
+use plasmavmc_types::{Reason, ShortName, VmId};
 use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
@@ -91,7 +90,7 @@ fn hosts_of_zone(view: &ClusterView, zone: &str) -> Result<Vec<HostId>, Rejectio
     let hosts: Vec<_> = hosts.map(HostRecord::id).collect();
     if hosts.is_empty() {
         let message = format!("no host is in zone {zone:?}: the list of hosts shows their zones");
-        return Err(rejection(Code::NotFound, "ZONE_NOT_FOUND", message));
+        return Err(rejection(Reason::ZoneNotFound, message));
     }
     Ok(hosts)
 }

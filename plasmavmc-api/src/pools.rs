@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::pools::{self, DEFAULT_POOL};
 use plasmavmc_core::stored::{CephSource, RemoteStorage};
 use plasmavmc_core::view::ClusterView;
@@ -16,7 +15,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::node::KeepImagesRequest;
 use plasmavmc_store::{PoolRecord, peers};
-use plasmavmc_types::{Address, HostName, PoolName, Validator};
+use plasmavmc_types::{Address, HostName, PoolName, Reason, Validator};
 use tokio::time::timeout;
 use tonic::{Request, Response};
 
@@ -143,7 +142,7 @@ pub(crate) async fn create(backend: &Backend, name: &PoolName, pool: &PoolRecord
     };
     remove(backend, name, pool).await?;
     let message = format!("pool {name} was not added, because no host can use it: {problem}");
-    Err(rejection(Code::FailedPrecondition, "POOL_UNUSABLE", message).into())
+    Err(rejection(Reason::PoolUnusable, message).into())
 }
 
 /// Changes how the hosts reach a Ceph pool.
@@ -225,10 +224,10 @@ impl PoolService for Api {
         let pool = backend.read_view(|view| Some(view.pools.get(&name)?.value.clone()));
         let pool = pool.unwrap_or_default();
         let listed = self.list_volumes(Request::new(listing)).await?.into_inner();
-        let refusal = |reason, message| ApiError::from(rejection(Code::FailedPrecondition, reason, message)).into();
+        let refusal = |reason, message| ApiError::from(rejection(reason, message)).into();
         if let Some(volume) = listed.volumes.first() {
             let message = format!("pool {name} still contains volume {}: delete it first", volume.name);
-            return Err(refusal("POOL_NOT_EMPTY", message));
+            return Err(refusal(Reason::PoolNotEmpty, message));
         }
         let hosts: Vec<String> = backend.read_view(|view| {
             let hosts = pools::host_reports(view, &pool);
@@ -240,7 +239,7 @@ impl PoolService for Api {
         if let Some(why) = listed.missing.iter().find(is_about_pool).filter(|_| !force) {
             let message =
                 format!("cannot check that pool {name} is empty ({why}): try again later, or force the removal");
-            return Err(refusal("POOL_NOT_CHECKED", message));
+            return Err(refusal(Reason::PoolNotChecked, message));
         }
         let kept = keep_images(&*self.member()?, &name, &pool).await;
         if let Some(why) = kept.err().filter(|_| !force) {
@@ -248,7 +247,7 @@ impl PoolService for Api {
                 "pool {name} has images that are not copied to pool {DEFAULT_POOL} yet ({why}): try again later, \
                  or delete those images"
             );
-            return Err(refusal("POOL_HAS_IMAGES", message));
+            return Err(refusal(Reason::PoolHasImages, message));
         }
         remove(&backend, &name, &pool).await?;
         Ok(Response::new(DeletePoolResponse {}))

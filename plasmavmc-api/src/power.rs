@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::{shutdown, upgrade};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::SwitchPowerRequest;
 use plasmavmc_store::peers;
-use plasmavmc_types::{HostBoot, HostId, HostPower, WorkAction, WorkflowKind};
+use plasmavmc_types::{HostBoot, HostId, HostPower, Reason, WorkAction, WorkflowKind};
 use prost::Message;
 use tonic::Status;
 
@@ -62,7 +61,7 @@ async fn boot_if_online(member: &Member, peer: &PeerStatus) -> Result<Option<Str
 }
 
 fn refusal(message: String) -> ApiError {
-    rejection(Code::FailedPrecondition, "HOST_POWER", message).into()
+    rejection(Reason::HostPower, message).into()
 }
 
 pub async fn submit<T: Message>(

@@ -9,14 +9,13 @@ use futures::{Stream, StreamExt, stream};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::admission::AdmissionControl;
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api::transfer_service_server::TransferService;
 use plasmavmc_proto::api::{ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_store::peers;
-use plasmavmc_types::{HostId, Role, VmId, VmRecord};
+use plasmavmc_types::{HostId, Reason, Role, VmId, VmRecord};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
@@ -37,7 +36,7 @@ pub type TransferStream<T> = BoxStream<'static, Result<T, Status>>;
 
 pub fn client_disconnected() -> ApiError {
     let message = "the client disconnected or timed out".to_owned();
-    rejection(Code::Aborted, "CLIENT_GONE", message).into()
+    rejection(Reason::ClientGone, message).into()
 }
 
 pub async fn next_message(input: &mut Streaming<ImportVmRequest>) -> Result<ImportVmRequest, ApiError> {

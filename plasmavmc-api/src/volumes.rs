@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::code;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::replicas::record::detached_volumes;
 use plasmavmc_core::view::ClusterView;
@@ -19,7 +18,7 @@ use plasmavmc_proto::api::{
     PoolVolume,
 };
 use plasmavmc_store::peers::{NodeRpcClient, call, vm_host_addresses};
-use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
+use plasmavmc_types::{Address, PoolName, Reason, ShortName, VmId, Volume};
 use tonic::{Code, Request, Response, Status};
 
 use crate::caller::scope_of;
@@ -274,7 +273,7 @@ where
                 let message = format!(
                     "host {host} has to delete volume {name} first, and has not confirmed that ({why}). Try again"
                 );
-                return Err(rejection(code::Code::FailedPrecondition, "HOSTS_UNRESPONSIVE", message).into());
+                return Err(rejection(Reason::HostsUnresponsive, message).into());
             }
             answer => answers.push((peer, answer)),
         }

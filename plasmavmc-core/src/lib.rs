@@ -33,7 +33,6 @@ pub mod backups;
 pub mod ceph;
 pub mod certificate;
 mod certificate_record;
-pub mod code;
 pub mod devices;
 pub mod disk_space;
 pub mod disks;

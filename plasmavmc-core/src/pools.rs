@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use plasmavmc_types::{
-    Decision, DiskLocation, HostId, HostInfo, PoolName, VmId, VmRecord, Volume, is_plain_name, parse_nfs_export,
+    Decision, DiskLocation, HostId, HostInfo, PoolName, Reason, VmId, VmRecord, Volume, is_plain_name, parse_nfs_export,
 };
 
 use crate::admission::AdmissionError;
-use crate::code::Code;
 use crate::snapshots::disk_jobs;
 use crate::stored::{CephSource, Entry, Key, PoolRecord, RemoteStorage};
 use crate::transaction::Transaction;
@@ -166,7 +165,7 @@ fn check_remote(view: &ClusterView, name: &PoolName, remote: &RemoteStorage) -> 
     match view.pools.keys().filter(|other| *other != name).find(is_same) {
         Some(other) => {
             let message = format!("{remote} is already pool {other}");
-            Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into())
+            Err(rejection(Reason::NameTaken, message).into())
         }
         None => Ok(()),
     }
@@ -174,7 +173,7 @@ fn check_remote(view: &ClusterView, name: &PoolName, remote: &RemoteStorage) -> 
 
 /// Adds a pool. `None`: it exists already.
 pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<Option<Transaction>, AdmissionError> {
-    let taken = |message| Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into());
+    let taken = |message| Err(rejection(Reason::NameTaken, message).into());
     match view.pools.get(name) {
         Some(existing) if pool.describes(&existing.value) => return Ok(None),
         Some(existing) if existing.value.remote.is_some() && pool.remote.is_some() => {
@@ -187,7 +186,7 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
     }
     if view.pools.len() >= MAX_POOLS {
         let message = format!("a cluster can have at most {MAX_POOLS} pools: remove one first");
-        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_POOLS", message).into());
+        return Err(rejection(Reason::TooManyPools, message).into());
     }
     pool.remote
         .iter()
@@ -244,7 +243,7 @@ pub fn update(
     changes: &CephSource,
 ) -> Result<Option<Transaction>, AdmissionError> {
     if !view.has_pool(name) {
-        return Err(rejection(Code::NotFound, "POOL_NOT_FOUND", format!("pool {name} not found")).into());
+        return Err(rejection(Reason::PoolNotFound, format!("pool {name} not found")).into());
     }
     let (Some(existing), Some(RemoteStorage::Ceph(known))) = (view.pools.get(name), view.remote_storage(name)) else {
         let problem = format!("cannot be set, because {name} is not a Ceph pool");
@@ -323,20 +322,16 @@ pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Reject
         let mut reports = view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
         if reports.any(|heartbeat| heartbeat.value.facts.pools.contains(name)) {
             let message = format!("pool {name} is built in, or defined in server.toml on its hosts: remove it there");
-            return Err(rejection(Code::FailedPrecondition, "POOL_NOT_MANAGED", message));
+            return Err(rejection(Reason::PoolNotManaged, message));
         }
-        return Err(rejection(
-            Code::NotFound,
-            "POOL_NOT_FOUND",
-            format!("pool {name} not found"),
-        ));
+        return Err(rejection(Reason::PoolNotFound, format!("pool {name} not found")));
     };
     if let Some(vm) = view.vm_records().find(|vm| used_pools(view, vm).contains(name)) {
         let vm = &vm.spec().name;
         let message = format!(
             "pool {name} is in use by VM {vm}: move its disks to another pool and wait for that to finish, or delete the VM"
         );
-        return Err(rejection(Code::FailedPrecondition, "POOL_IN_USE", message).with_detail("vm", vm));
+        return Err(rejection(Reason::PoolInUse, message).with_detail("vm", vm));
     }
     Ok(Transaction::new().delete_if_unchanged(existing.value.key(name), Some(existing)))
 }
@@ -550,7 +545,10 @@ mod tests {
             let location = DiskLocation::Volume { pool: fast(), volume };
             spec.disks = vec![Disk::new(ShortName::new("root").unwrap(), location, 16)];
         });
-        assert_eq!(delete(&cluster.view, &fast()).unwrap_err().reason, "POOL_IN_USE");
+        assert_eq!(
+            delete(&cluster.view, &fast()).unwrap_err().reason.as_str(),
+            "POOL_IN_USE"
+        );
         assert!(removal.apply_to(&mut cluster.view, 2000));
         assert_eq!(desired_on_host(&cluster.view, host_id(1), &current), current);
     }
@@ -624,7 +622,10 @@ mod tests {
                     problem: None,
                 });
             });
-            assert_eq!(delete(&cluster.view, &fast()).unwrap_err().reason, "POOL_IN_USE");
+            assert_eq!(
+                delete(&cluster.view, &fast()).unwrap_err().reason.as_str(),
+                "POOL_IN_USE"
+            );
         }
     }
 }

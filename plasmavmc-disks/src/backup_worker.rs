@@ -6,14 +6,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::preflight::host_memory_mb;
 use plasmavmc_sandbox::ChildSetup;
-use plasmavmc_types::Repository;
+use plasmavmc_types::{Reason, Repository};
 use rustix::process::Resource;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -214,17 +213,17 @@ fn worker_command(program: &Path) -> io::Result<Command> {
 }
 
 pub fn repository_error(error: BackupError) -> Rejection {
-    let (code, reason) = match error {
-        BackupError::Address(_) | BackupError::NoRepository(_) => (Code::FailedPrecondition, "NO_REPOSITORY"),
-        BackupError::File(_) => (Code::FailedPrecondition, "FILE_UNREADABLE"),
-        BackupError::WrongKey => (Code::FailedPrecondition, "WRONG_KEY"),
-        BackupError::NoBackup(_) => (Code::NotFound, "BACKUP_NOT_FOUND"),
+    let reason = match error {
+        BackupError::Address(_) | BackupError::NoRepository(_) => Reason::NoRepository,
+        BackupError::File(_) => Reason::FileUnreadable,
+        BackupError::WrongKey => Reason::WrongKey,
+        BackupError::NoBackup(_) => Reason::BackupNotFound,
         // Not "unavailable": clients would ask the next server, for the same target.
-        BackupError::Hangs(_) | BackupError::Target(_) => (Code::FailedPrecondition, "TARGET_FAILS"),
-        BackupError::Damaged(_) => (Code::FailedPrecondition, "REPOSITORY_DAMAGED"),
-        BackupError::Worker(_) => (Code::Internal, "WORKER_FAILED"),
+        BackupError::Hangs(_) | BackupError::Target(_) => Reason::TargetFails,
+        BackupError::Damaged(_) => Reason::RepositoryDamaged,
+        BackupError::Worker(_) => Reason::WorkerFailed,
     };
-    rejection(code, reason, error.to_string())
+    rejection(reason, error.to_string())
 }
 
 pub fn unexpected_frame(frame: &WorkerFrame) -> Rejection {

@@ -13,12 +13,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::{OperationResult, TakeoverAction};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
-use plasmavmc_types::{HostId, Operation, OperationError, OperationId, OperationState, Progress};
+use plasmavmc_types::{HostId, Operation, OperationError, OperationId, OperationState, Progress, Reason};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -187,12 +186,8 @@ impl RunningOperation {
     async fn claim_and_run(&self, work: BoxFuture<'_, OperationResult>) -> OperationResult {
         self.commit_with_retries(&|view| operations::claim(view, self.id, self.engine.host, wall_ms()))
             .await;
-        let panicked = |_| {
-            Err(Code::Internal.error(
-                "INTERNAL",
-                "the operation crashed: please report this, with the server's log",
-            ))
-        };
+        let panicked =
+            |_| Err(Reason::Internal.error("the operation crashed: please report this, with the server's log"));
         let outcome = tokio::select! {
             biased;
             error = self.wait_for_interruption() => Err(error),
@@ -294,7 +289,7 @@ impl RunningOperation {
                 Ok(()) => return,
                 Err(StoreError::Write(WriteError::Kv(error))) if error.is_too_large() => {
                     failure = Some(Err(
-                        Code::Internal.error("INTERNAL", format!("cannot store the operation: {error}"))
+                        Reason::Internal.error(format!("cannot store the operation: {error}"))
                     ));
                 }
                 Err(error) => tracing::debug!(operation = %self.id, %error, "the operation is waiting for the store"),

@@ -26,6 +26,7 @@ mod networks;
 mod operations;
 mod pools;
 mod ports;
+mod reason;
 mod reference;
 mod replicas;
 mod snapshots;
@@ -68,6 +69,7 @@ pub use operations::{
 };
 pub use pools::PoolCapabilities;
 pub use ports::{HostPort, PortPurpose, PortReport, REPLICA_PORTS, VXLAN_PORT, WIREGUARD_PORT};
+pub use reason::{Code, Reason};
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
 pub use snapshots::{

@@ -28,9 +28,6 @@ const UNUSED = {
   WaitOperation: 'WatchOperation also has the progress',
   WatchVms: OVERVIEW,
 };
-/** Texts in the servers that look like reasons. */
-const NOT_REASONS =
-  /^(DEBIAN_FRONTEND|EACCES|HEALTH_\w+|NEEDRESTART_SUSPEND|OK|PATH|REACHABLE|RUST_BACKTRACE|UTC|VM|VM_RECORD|LC_ALL|PLASMAVMC_\w+)$/;
 
 function sources(directory, pattern) {
   const names = readdirSync(directory, { recursive: true }).filter((name) => pattern.test(name));
@@ -39,6 +36,9 @@ function sources(directory, pattern) {
 
 const page = sources('page', /^(?!gen\/).*\.tsx?$/);
 const pageText = page.map(({ text }) => text).join('\n');
+const reasons = readFileSync('../plasmavmc-types/src/reason.rs', 'utf8')
+  .match(/^reasons! \{(.*?)^\}/ms)[1]
+  .match(/\w+(?=[,\]])/g);
 
 test('every public call is used, or listed with a reason', () => {
   const clients = new Map(
@@ -59,14 +59,19 @@ test('every public call is used, or listed with a reason', () => {
 });
 
 test('every error reason has its own words, and no words are left over', () => {
+  const words = reasons.map((name) => name.replace(/\B[A-Z]/g, '_$&').toUpperCase());
+  const table = readFileSync('page/words/reasons.ts', 'utf8');
+  const known = [...table.matchAll(/^ {2}'?([A-Z_ ]+)'?:/gm)].flatMap(([, key]) => key.split(' '));
+  assert.deepEqual(known.sort(), words.sort());
+});
+
+test('the servers use every error reason', () => {
   const code = ['api', 'core', 'disks', 'host', 'server', 'store']
     .flatMap((name) => sources(`../plasmavmc-${name}/src`, /^(?!.*(tests|samples|simulated)).*\.rs$/))
     .map(({ text }) => text.split('#[cfg(test)]\nmod tests {')[0]);
-  const found = code.join('\n').matchAll(/(?<!value_name = |env!\(|var_os\(|var\()"([A-Z]{2,}(?:_[A-Z]+)*)"/g);
-  const reasons = new Set([...found].map(([, reason]) => reason).filter((reason) => !NOT_REASONS.test(reason)));
-  const table = readFileSync('page/words/reasons.ts', 'utf8');
-  const known = [...table.matchAll(/^ {2}'?([A-Z_ ]+)'?:/gm)].flatMap(([, key]) => key.split(' '));
-  assert.deepEqual(known.sort(), [...reasons].sort());
+  const used = new Set(code.join('\n').match(/(?<=\bReason::)\w+/g));
+  const unused = reasons.filter((name) => !used.has(name));
+  assert.deepEqual(unused, []);
 });
 
 test('no text names a flag or a command, except the equivalent one', () => {

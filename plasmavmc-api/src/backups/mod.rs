@@ -15,15 +15,9 @@ pub mod service;
 pub mod settings;
 pub mod targets;
 
-use plasmavmc_core::code::Code;
-use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_types::{ShortName, ValidationError};
 
 use crate::ApiError;
-
-fn failed_precondition(reason: &'static str, message: impl Into<String>) -> ApiError {
-    rejection(Code::FailedPrecondition, reason, message.into()).into()
-}
 
 pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
     ShortName::new(text).map_err(|invalid: ValidationError| ApiError::invalid_field(field, format!("is an {invalid}")))

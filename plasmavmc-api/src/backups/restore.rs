@@ -7,7 +7,6 @@ use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::backups::targets::find_target;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
@@ -18,11 +17,12 @@ use plasmavmc_proto::api::RestoreBackupRequest;
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
-    BackupManifest, DesiredPower, DiskTask, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordFields, VmSpec,
+    BackupManifest, DesiredPower, DiskTask, Reason, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordFields,
+    VmSpec,
 };
 use uuid::Uuid;
 
-use super::{failed_precondition, format_mib, jobs, settings};
+use super::{format_mib, jobs, settings};
 use crate::requests::IdempotencyKey;
 use crate::{ApiError, Backend, LocalHost, find_optional_host};
 
@@ -37,7 +37,7 @@ pub async fn read_manifest(
     let (name, target) = backend.read_view(|view| find_target(view, target))?;
     if id.is_empty() {
         let message = "backup not found: no backup ID was specified".to_owned();
-        return Err(rejection(Code::NotFound, "BACKUP_NOT_FOUND", message).into());
+        return Err(rejection(Reason::BackupNotFound, message).into());
     }
     let mut saved = host.describe_backup(&target.repository, id.to_owned()).await?;
     saved.backup.vm = backend.read_view(|view| restored::current_vm_id(view, saved.backup.vm));
@@ -156,7 +156,7 @@ pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result
             let message = format!(
                 "the backup contains disk {name} ({size}), which VM {vm} no longer has: restore the backup as a new VM"
             );
-            Err(failed_precondition("DISKS_DIFFER", message))
+            Err(rejection(Reason::DisksDiffer, message).into())
         }
     }
 }
@@ -230,18 +230,16 @@ fn check_replaceable(
             "the backup belongs to the VM that is now named {name}. Restore it under a new name, \
              or specify that VM to replace its disks"
         );
-        return Err(rejection(Code::FailedPrecondition, "VM_EXISTS", message)
-            .with_detail("vm", name)
-            .into());
+        return Err(rejection(Reason::VmExists, message).with_detail("vm", name).into());
     }
     let (host, is_online) = host_status(view, old.id());
     let (reason, message) = match (is_online, request.host_is_dead) {
         (true, true) => (
-            "HOST_ALIVE",
+            Reason::HostAlive,
             format!("host {host} of VM {name} is online: restore the VM without declaring its host dead"),
         ),
         (false, false) => (
-            "RESTORE_HOST_OFFLINE",
+            Reason::RestoreHostOffline,
             format!(
                 "host {host} of VM {name} is offline. If the host is only disconnected, the VM is still running there. \
                  Make sure that the host is powered off, then declare it dead to restore the VM on another host"
@@ -249,9 +247,7 @@ fn check_replaceable(
         ),
         _ => return Ok(()),
     };
-    Err(rejection(Code::FailedPrecondition, reason, message)
-        .with_detail("vm", name)
-        .into())
+    Err(rejection(reason, message).with_detail("vm", name).into())
 }
 
 /// The name of the host of a VM, and whether it is online.

@@ -7,15 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_core::backups;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::RestoreMode;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsRequest, RestoreSettingsResponse};
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
-use plasmavmc_types::{BackupManifest, BackupPlan, DesiredPower, Network, ShortName, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{BackupManifest, BackupPlan, DesiredPower, Network, Reason, ShortName, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
-use super::failed_precondition;
 use super::restore::{new_vm_record, read_manifest};
 use super::service::list;
 use crate::vms::vm_record;
@@ -57,7 +55,8 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
 
 fn parse_file<T: serde::de::DeserializeOwned>(saved: &BackupManifest, file: &str) -> Result<T, ApiError> {
     let bytes = saved.files.get(file).map(Vec::as_slice).unwrap_or_default();
-    serde_json::from_slice(bytes).map_err(|error| failed_precondition("REPOSITORY_DAMAGED", format!("{file}: {error}")))
+    serde_json::from_slice(bytes)
+        .map_err(|error| rejection(Reason::RepositoryDamaged, format!("{file}: {error}")).into())
 }
 
 pub fn backed_up_vm_record(saved: &BackupManifest) -> Result<VmRecord, ApiError> {
@@ -69,9 +68,8 @@ pub fn backed_up_networks(saved: &BackupManifest) -> Result<Vec<Network>, ApiErr
     let mut networks = Vec::new();
     for (key, value) in parse_file::<BTreeMap<String, Value>>(saved, CLUSTER_FILE)? {
         if matches!(Key::parse(key.as_bytes()), Some(Key::Network(_))) {
-            let network = serde_json::from_value::<Network>(value).map_err(|error| {
-                failed_precondition("REPOSITORY_DAMAGED", format!("{CLUSTER_FILE}: {key}: {error}"))
-            })?;
+            let network = serde_json::from_value::<Network>(value)
+                .map_err(|error| rejection(Reason::RepositoryDamaged, format!("{CLUSTER_FILE}: {key}: {error}")))?;
             networks.push(network);
         }
     }
@@ -86,7 +84,7 @@ pub async fn restore(
     let (target, all) = list(host, backend, &request.name).await?;
     let Some(newest) = all.last() else {
         let message = format!("backup target {target} contains no backups");
-        return Err(rejection(Code::NotFound, "BACKUP_NOT_FOUND", message).into());
+        return Err(rejection(Reason::BackupNotFound, message).into());
     };
     let (_, saved) = read_manifest(host, backend, target.as_str(), &newest.id).await?;
     let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
@@ -271,10 +269,10 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
         })
     };
     match others.find(collides) {
-        Some(other) => Err(failed_precondition(
-            "NETWORK_CONFLICT",
-            format!("conflicts with network {}", other.name),
-        )),
+        Some(other) => {
+            let message = format!("conflicts with network {}", other.name);
+            Err(rejection(Reason::NetworkConflict, message).into())
+        }
         None => Ok(Some(
             Transaction::new()
                 .expect_unchanged(key, view.networks.get(name))

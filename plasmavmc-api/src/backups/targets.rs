@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_core::backups::targets::find_target;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
@@ -14,11 +15,12 @@ use plasmavmc_proto::node::OpenRepositoryRequest;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{Entry, Key, Transaction, peers};
 use plasmavmc_types::{
-    Address, BackupPlan, BackupTarget, LabelKey, LabelValue, Repository, Retention, ShortName, Validator, VmId, VmName,
+    Address, BackupPlan, BackupTarget, LabelKey, LabelValue, Reason, Repository, Retention, ShortName, Validator, VmId,
+    VmName,
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::{failed_precondition, parse_name};
+use super::parse_name;
 use crate::{ApiError, Backend, LocalHost, Member};
 
 /// 190 bits.
@@ -103,7 +105,7 @@ pub async fn add(
         Some(existing) if existing.value.repository.key != repository.key => {
             let message =
                 format!("backup target {name} already exists: choose another name, or specify its key to update it");
-            Err(failed_precondition("TARGET_EXISTS", message))
+            Err(ApiError::from(rejection(Reason::TargetExists, message)))
         }
         existing => Ok(existing.map(|existing| existing.revision)),
     };
@@ -155,12 +157,12 @@ async fn ensure_repository(host: &dyn LocalHost, repository: &Repository, has_ke
         host.create_repository(repository).await
     };
     match opened {
-        Err(ApiError::Rejected(rejection)) if rejection.reason == "WRONG_KEY" && !has_key => {
+        Err(ApiError::Rejected(refusal)) if refusal.reason == Reason::WrongKey && !has_key => {
             let message = format!(
                 "a repository already exists at {}: specify its key",
                 repository.redacted_url()
             );
-            Err(failed_precondition("WRONG_KEY", message))
+            Err(rejection(Reason::WrongKey, message).into())
         }
         opened => opened,
     }
@@ -199,7 +201,7 @@ async fn check_other_hosts(member: &Member, repository: &Repository, was_created
         let url = repository.redacted_url();
         message = format!("{message}. Before you try again, delete the empty repository at {url} ({error})");
     }
-    Err(failed_precondition("TARGET_UNREACHABLE", message))
+    Err(rejection(Reason::TargetUnreachable, message).into())
 }
 
 pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Transaction, ApiError> {

@@ -16,14 +16,13 @@ use futures::future::join_all;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use plasmavmc_core::environments::check_owner;
-use plasmavmc_core::operations;
 use plasmavmc_core::operations::environments::without_missing_objects;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation};
-use plasmavmc_types::{Environment, Role, ShortName, Task};
+use plasmavmc_types::{Environment, Reason, Role, ShortName, Task};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -192,9 +191,9 @@ impl ApplyRun {
             .running
             .run(work)
             .await
-            .map_err(|error| match error.reason.as_str() {
-                operations::REASON_CANCELLED => EnvironmentError::Cancelled(self.name.to_string()).into(),
-                operations::REASON_HOST_LOST => EnvironmentError::HostLost(self.name.to_string()).into(),
+            .map_err(|error| match error.known_reason() {
+                Some(Reason::OperationCancelled) => EnvironmentError::Cancelled(self.name.to_string()).into(),
+                Some(Reason::HostLost) => EnvironmentError::HostLost(self.name.to_string()).into(),
                 _ => ApiError::Failed(error),
             });
         self.progress.close_streams(ended.map(drop).map_err(Status::from));

@@ -1,7 +1,6 @@
 //! Why an environment is not applied.
 
-use plasmavmc_types::OperationId;
-use tonic::Code;
+use plasmavmc_types::{OperationId, Reason};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvironmentError {
@@ -34,16 +33,16 @@ pub enum EnvironmentError {
 }
 
 impl EnvironmentError {
-    pub const fn code_and_reason(&self) -> (Code, &'static str) {
+    pub const fn reason(&self) -> Reason {
         match self {
-            Self::NotFound(_) => (Code::NotFound, "ENVIRONMENT_NOT_FOUND"),
-            Self::InProgress { .. } | Self::InProgressByOther(_) => (Code::Aborted, "IN_PROGRESS"),
-            Self::TooManyApplies(_) => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
-            Self::PlanChanged => (Code::Aborted, "PLAN_CHANGED"),
-            Self::OptionRequired { .. } => (Code::FailedPrecondition, "CHANGE_NEEDS_FLAG"),
-            Self::Incomplete { .. } => (Code::FailedPrecondition, "NOT_COMPLETE"),
-            Self::Cancelled(_) => (Code::Aborted, "OPERATION_CANCELLED"),
-            Self::HostLost(_) => (Code::Aborted, "HOST_LOST"),
+            Self::NotFound(_) => Reason::EnvironmentNotFound,
+            Self::InProgress { .. } | Self::InProgressByOther(_) => Reason::InProgress,
+            Self::TooManyApplies(_) => Reason::TooManyRequests,
+            Self::PlanChanged => Reason::PlanChanged,
+            Self::OptionRequired { .. } => Reason::ChangeNeedsFlag,
+            Self::Incomplete { .. } => Reason::NotComplete,
+            Self::Cancelled(_) => Reason::OperationCancelled,
+            Self::HostLost(_) => Reason::HostLost,
         }
     }
 }

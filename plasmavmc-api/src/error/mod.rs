@@ -1,4 +1,4 @@
-//! Every error that a call can return, and the one table that maps them to gRPC.
+//! Every error that a call can return, and the one table that maps them to their reasons and to gRPC.
 //!
 //! Each error has a code, a reason for programs (`ErrorInfo.reason`, domain `plasmavmc`), and a sentence for people
 //! that says what to do. Invalid fields are listed as `BadRequest` violations.
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use chainfire::kv::KvError;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_types::{
-    HostId, Operation, OperationError, OperationId, OperationState, PoolName, Role, ValidationError, Volume,
+    HostId, Operation, OperationError, OperationId, OperationState, PoolName, Reason, Role, ValidationError, Volume,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -163,18 +163,6 @@ pub enum ApiError {
         did_you_mean(.nearest)
     )]
     NotInCatalogue { name: String, nearest: Vec<String> },
-    #[error("{message}")]
-    Guest {
-        code: Code,
-        reason: &'static str,
-        message: String,
-    },
-    #[error("{message}")]
-    Pull {
-        code: Code,
-        reason: &'static str,
-        message: String,
-    },
     #[error("pool {pool} is not on this host: upload the file to host {host}")]
     PoolOnOtherHost { pool: String, host: String },
     #[error("volume {volume} not found{}", unreachable_hosts_note(.unreachable_hosts))]
@@ -292,38 +280,38 @@ pub enum ClusterError {
 }
 
 impl TokenError {
-    const fn reason(self) -> &'static str {
+    const fn reason(self) -> Reason {
         match self {
-            TokenError::Unknown => "TOKEN_UNKNOWN",
-            TokenError::UserInvitation => "TOKEN_OF_USER",
-            TokenError::Expired => "TOKEN_EXPIRED",
-            TokenError::UsedUp => "TOKEN_USED_UP",
+            TokenError::Unknown => Reason::TokenUnknown,
+            TokenError::UserInvitation => Reason::TokenOfUser,
+            TokenError::Expired => Reason::TokenExpired,
+            TokenError::UsedUp => Reason::TokenUsedUp,
         }
     }
 }
 
 impl ClusterError {
-    const fn code_and_reason(&self) -> (Code, &'static str) {
+    const fn reason(&self) -> Reason {
         match self {
-            ClusterError::AlreadyMember(_) => (Code::FailedPrecondition, "IN_A_CLUSTER"),
-            ClusterError::InProgress => (Code::Aborted, "CLUSTER_CHANGE_IN_PROGRESS"),
-            ClusterError::HostNameTaken { .. } => (Code::AlreadyExists, "HOST_NAME_TAKEN"),
-            ClusterError::HostIdTaken { .. } => (Code::AlreadyExists, "HOST_ID_TAKEN"),
-            ClusterError::HostAddressTaken { .. } => (Code::AlreadyExists, "HOST_ADDRESS_TAKEN"),
-            ClusterError::CannotJoin { .. } => (Code::FailedPrecondition, "CANNOT_JOIN"),
-            ClusterError::CannotCreate { .. } => (Code::FailedPrecondition, "CANNOT_INIT"),
-            ClusterError::HostHasVms { .. } => (Code::FailedPrecondition, "HOST_HAS_VMS"),
-            ClusterError::HostAlive { .. } => (Code::FailedPrecondition, "HOST_ALIVE"),
-            ClusterError::HostUnreachable { .. } => (Code::FailedPrecondition, "HOST_UNRESPONSIVE"),
-            ClusterError::CannotRemoveSelf { .. } => (Code::FailedPrecondition, "HOST_IS_THIS_ONE"),
-            ClusterError::WitnessCannotCreate => (Code::FailedPrecondition, "WITNESS_CANNOT_INIT"),
-            ClusterError::HostIsWitness { .. } => (Code::FailedPrecondition, "HOST_IS_WITNESS"),
-            ClusterError::HostOffline { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
-            ClusterError::HostUnconfirmed { .. } => (Code::FailedPrecondition, "HOST_UNCONFIRMED"),
-            ClusterError::Membership { .. } => (Code::FailedPrecondition, "MEMBERSHIP"),
-            ClusterError::KeyNotReceived { .. } => (Code::FailedPrecondition, "KEY_NOT_TAKEN"),
-            ClusterError::OldKeyInUse { .. } => (Code::FailedPrecondition, "OLD_KEY_IN_USE"),
-            ClusterError::KeyRotationInProgress => (Code::Aborted, "KEY_ROTATION_IN_PROGRESS"),
+            ClusterError::AlreadyMember(_) => Reason::InACluster,
+            ClusterError::InProgress => Reason::ClusterChangeInProgress,
+            ClusterError::HostNameTaken { .. } => Reason::HostNameTaken,
+            ClusterError::HostIdTaken { .. } => Reason::HostIdTaken,
+            ClusterError::HostAddressTaken { .. } => Reason::HostAddressTaken,
+            ClusterError::CannotJoin { .. } => Reason::CannotJoin,
+            ClusterError::CannotCreate { .. } => Reason::CannotInit,
+            ClusterError::HostHasVms { .. } => Reason::HostHasVms,
+            ClusterError::HostAlive { .. } => Reason::HostAlive,
+            ClusterError::HostUnreachable { .. } => Reason::HostUnresponsive,
+            ClusterError::CannotRemoveSelf { .. } => Reason::HostIsThisOne,
+            ClusterError::WitnessCannotCreate => Reason::WitnessCannotInit,
+            ClusterError::HostIsWitness { .. } => Reason::HostIsWitness,
+            ClusterError::HostOffline { .. } => Reason::HostIsNotHere,
+            ClusterError::HostUnconfirmed { .. } => Reason::HostUnconfirmed,
+            ClusterError::Membership { .. } => Reason::Membership,
+            ClusterError::KeyNotReceived { .. } => Reason::KeyNotTaken,
+            ClusterError::OldKeyInUse { .. } => Reason::OldKeyInUse,
+            ClusterError::KeyRotationInProgress => Reason::KeyRotationInProgress,
         }
     }
 }
@@ -354,11 +342,13 @@ fn unreachable_hosts_note(unreachable_hosts: &[String]) -> String {
     }
 }
 
+fn failure_code_and_reason(error: &OperationError) -> (Code, &str) {
+    (code_from_number(error.code), &error.reason)
+}
+
 fn operation_code_and_reason(operation: &Operation) -> (Code, &str) {
-    match operation_error(operation) {
-        Some(error) => (code_from_number(error.code), &error.reason),
-        None => (Code::Aborted, "OPERATION_CANCELLED"),
-    }
+    let cancelled = (Code::Aborted, Reason::OperationCancelled.as_str());
+    operation_error(operation).map_or(cancelled, failure_code_and_reason)
 }
 
 fn operation_error(operation: &Operation) -> Option<&OperationError> {
@@ -369,22 +359,20 @@ fn operation_error(operation: &Operation) -> Option<&OperationError> {
 }
 
 /// The table of the store's errors: what they mean for an API call.
-fn kv_code_and_reason(error: &KvError) -> (Code, &'static str) {
+fn kv_reason(error: &KvError) -> Reason {
     match error {
-        KvError::NoLeader { .. } => (Code::Unavailable, "NO_QUORUM"),
-        KvError::Unavailable { .. } => (Code::Unavailable, "STORE_UNAVAILABLE"),
-        KvError::Timeout { .. } => (Code::Unavailable, "STORE_TIMEOUT"),
-        KvError::OutcomeUnknown { .. } => (Code::Unknown, "OUTCOME_UNKNOWN"),
-        KvError::DiskFull { .. } => (Code::ResourceExhausted, "DISK_FULL"),
-        KvError::Overloaded { .. } => (Code::ResourceExhausted, "OVERLOADED"),
-        KvError::TooMany { .. } => (Code::ResourceExhausted, "TOO_MANY"),
-        KvError::Compacted { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
-        KvError::FutureRevision { .. } => (Code::OutOfRange, "REVISION_AHEAD"),
-        KvError::SlowWatcher { .. } => (Code::Aborted, "FELL_BEHIND"),
-        KvError::ValueTooLarge { .. } | KvError::TxnTooLarge { .. } | KvError::TxnTooManyOps { .. } => {
-            (Code::InvalidArgument, "TOO_LARGE")
-        }
-        _ => (Code::Internal, "STORE_ERROR"),
+        KvError::NoLeader { .. } => Reason::NoQuorum,
+        KvError::Unavailable { .. } => Reason::StoreUnavailable,
+        KvError::Timeout { .. } => Reason::StoreTimeout,
+        KvError::OutcomeUnknown { .. } => Reason::OutcomeUnknown,
+        KvError::DiskFull { .. } => Reason::DiskFull,
+        KvError::Overloaded { .. } => Reason::Overloaded,
+        KvError::TooMany { .. } => Reason::TooMany,
+        KvError::Compacted { .. } => Reason::RevisionCompacted,
+        KvError::FutureRevision { .. } => Reason::RevisionAhead,
+        KvError::SlowWatcher { .. } => Reason::FellBehind,
+        KvError::ValueTooLarge { .. } | KvError::TxnTooLarge { .. } | KvError::TxnTooManyOps { .. } => Reason::TooLarge,
+        _ => Reason::StoreError,
     }
 }
 
@@ -400,73 +388,72 @@ impl ApiError {
         Self::Field { invalid_field, problem }
     }
 
-    /// The table: code and reason of each error.
+    /// The table: the reason of each error, and its code where that is not the usual one of the reason.
     fn code_and_reason(&self) -> (Code, &str) {
-        match self {
-            ApiError::NotInACluster => (Code::FailedPrecondition, "NOT_IN_A_CLUSTER"),
-            ApiError::Starting => (Code::Unavailable, "STARTING"),
-            ApiError::Invalid(_) | ApiError::Field { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT"),
-            ApiError::VmNotFound(_) | ApiError::RequestVmDeleted(_) => (Code::NotFound, "VM_NOT_FOUND"),
-            ApiError::HostNotFound(_) => (Code::NotFound, "HOST_NOT_FOUND"),
-            ApiError::OperationNotFound(_) => (Code::NotFound, "OPERATION_NOT_FOUND"),
-            ApiError::NetworkNotFound(_) => (Code::NotFound, "NETWORK_NOT_FOUND"),
-            ApiError::NetworkNameTaken(_) | ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
-            ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
-            ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
-            ApiError::Rejected(rejection) => (code_from_number(rejection.code.grpc_number()), rejection.reason),
-            ApiError::OperationEnded(operation) => operation_code_and_reason(operation),
-            ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
-            ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_from_number(error.code), &error.reason),
-            ApiError::StillInProgress { .. } => (Code::DeadlineExceeded, "STILL_IN_PROGRESS"),
-            ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
-            ApiError::Kv(error) => kv_code_and_reason(error),
-            ApiError::CacheBehind(_) => (Code::Unavailable, "BEHIND"),
-            ApiError::TooManyConsoles { .. } => (Code::ResourceExhausted, "TOO_MANY_CONSOLES"),
-            ApiError::TooManyConnections { .. } => (Code::ResourceExhausted, "TOO_MANY_CONNECTIONS"),
-            ApiError::TooManyRequests | ApiError::AccountFull { .. } => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
-            ApiError::RequestTimeout(_) => (Code::DeadlineExceeded, "REQUEST_LATE"),
-            ApiError::RevisionCompacted { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
-            ApiError::RevisionAhead { .. } => (Code::OutOfRange, "REVISION_AHEAD"),
-            ApiError::FellBehind => (Code::Aborted, "FELL_BEHIND"),
-            ApiError::Stopping => (Code::Unavailable, "STOPPING"),
-            ApiError::UnknownMethod(_) => (Code::Unimplemented, "NO_SUCH_METHOD"),
-            ApiError::UnknownRoute(_) => (Code::NotFound, "NO_SUCH_METHOD"),
-            ApiError::HostHeaderNotAllowed(_) => (Code::FailedPrecondition, "UNKNOWN_NAME"),
-            ApiError::CrossOrigin(_) => (Code::PermissionDenied, "FOREIGN_PAGE"),
-            ApiError::NotEncrypted => (Code::Unauthenticated, "NOT_ENCRYPTED"),
-            ApiError::NotLoggedIn => (Code::Unauthenticated, "NOT_LOGGED_IN"),
-            ApiError::LoginRefused => (Code::Unauthenticated, "LOGIN_REFUSED"),
-            ApiError::LoginWithJoinToken => (Code::Unauthenticated, "LOGIN_OF_HOST"),
-            ApiError::LoginExpired => (Code::Unauthenticated, "LOGIN_EXPIRED"),
-            ApiError::Browser(error) => error.code_and_reason(),
-            ApiError::Oidc(_) => (Code::Unauthenticated, "OIDC_REFUSED"),
-            ApiError::AlertNotSent(_) => (Code::FailedPrecondition, "ALERT_NOT_SENT"),
-            ApiError::RoleTooLow { .. } => (Code::PermissionDenied, "ROLE_TOO_LOW"),
-            ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
-
-            ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "IMAGE_NAME_TAKEN"),
-            ApiError::ImageNotFound(_) => (Code::NotFound, "IMAGE_NOT_FOUND"),
-            ApiError::NotInCatalogue { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),
-            ApiError::Guest { code, reason, .. } | ApiError::Pull { code, reason, .. } => (*code, reason),
-            ApiError::PoolOnOtherHost { .. } => (Code::FailedPrecondition, "POOL_ELSEWHERE"),
+        let reason = match self {
+            ApiError::NotInACluster => Reason::NotInACluster,
+            ApiError::Starting => Reason::Starting,
+            ApiError::Invalid(_) | ApiError::Field { .. } => Reason::InvalidArgument,
+            ApiError::VmNotFound(_) | ApiError::RequestVmDeleted(_) => Reason::VmNotFound,
+            ApiError::HostNotFound(_) => Reason::HostNotFound,
+            ApiError::OperationNotFound(_) => Reason::OperationNotFound,
+            ApiError::NetworkNotFound(_) => Reason::NetworkNotFound,
+            ApiError::NetworkNameTaken(_) | ApiError::UserNameTaken(_) => Reason::NameTaken,
+            ApiError::NetworkInUse { .. } => Reason::NetworkInUse,
+            ApiError::RequestIdReused(_) => Reason::RequestIdReused,
+            ApiError::Rejected(rejection) => return (grpc_code(rejection.code), rejection.reason.as_str()),
+            ApiError::OperationEnded(operation) => return operation_code_and_reason(operation),
+            ApiError::PoolNotFound(_) => Reason::PoolNotFound,
+            ApiError::Failed(error) | ApiError::Forwarded(error, _) => return failure_code_and_reason(error),
+            ApiError::StillInProgress { .. } => Reason::StillInProgress,
+            ApiError::Contended { .. } => Reason::Contended,
+            ApiError::Kv(error) => kv_reason(error),
+            ApiError::CacheBehind(_) => Reason::Behind,
+            ApiError::TooManyConsoles { .. } => Reason::TooManyConsoles,
+            ApiError::TooManyConnections { .. } => Reason::TooManyConnections,
+            ApiError::TooManyRequests | ApiError::AccountFull { .. } => Reason::TooManyRequests,
+            ApiError::RequestTimeout(_) => Reason::RequestLate,
+            ApiError::RevisionCompacted { .. } => Reason::RevisionCompacted,
+            ApiError::RevisionAhead { .. } => Reason::RevisionAhead,
+            ApiError::FellBehind => Reason::FellBehind,
+            ApiError::Stopping => Reason::Stopping,
+            ApiError::UnknownMethod(_) => Reason::NoSuchMethod,
+            ApiError::UnknownRoute(_) => return (Code::NotFound, Reason::NoSuchMethod.as_str()),
+            ApiError::HostHeaderNotAllowed(_) => Reason::UnknownName,
+            ApiError::CrossOrigin(_) => Reason::ForeignPage,
+            ApiError::NotEncrypted => Reason::NotEncrypted,
+            ApiError::NotLoggedIn => Reason::NotLoggedIn,
+            ApiError::LoginRefused => Reason::LoginRefused,
+            ApiError::LoginWithJoinToken => Reason::LoginOfHost,
+            ApiError::LoginExpired => Reason::LoginExpired,
+            ApiError::Browser(error) => error.reason(),
+            ApiError::Oidc(_) => Reason::OidcRefused,
+            ApiError::AlertNotSent(_) => Reason::AlertNotSent,
+            ApiError::RoleTooLow { .. } => Reason::RoleTooLow,
+            ApiError::UserNotFound(_) => Reason::UserNotFound,
+            ApiError::ImageNameTaken { .. } => Reason::ImageNameTaken,
+            ApiError::ImageNotFound(_) => Reason::ImageNotFound,
+            ApiError::NotInCatalogue { .. } => Reason::ImageUnknown,
+            ApiError::PoolOnOtherHost { .. } => Reason::PoolElsewhere,
             ApiError::VolumeNotFound { unreachable_hosts, .. } if unreachable_hosts.is_empty() => {
-                (Code::NotFound, "VOLUME_NOT_FOUND")
+                Reason::VolumeNotFound
             }
-            ApiError::VolumeNotFound { .. } => (Code::FailedPrecondition, "HOSTS_UNRESPONSIVE"),
-            ApiError::VolumeNotDeletable { code, .. } => (*code, "VOLUME_NOT_DELETABLE"),
-            ApiError::Witness => (Code::FailedPrecondition, "WITNESS"),
-            ApiError::Environment(error) => error.code_and_reason(),
-            ApiError::Remote { code, .. } => (*code, "ELSEWHERE"),
-            ApiError::NoConsole { .. } => (Code::FailedPrecondition, "NO_CONSOLE"),
-            ApiError::NoConnection { .. } => (Code::FailedPrecondition, "NO_CONNECTION"),
-            ApiError::NoTelemetry { .. } => (Code::FailedPrecondition, "NO_TELEMETRY"),
-            ApiError::HostUnreachable { .. } => (Code::Unavailable, "HOST_UNREACHABLE"),
-            ApiError::CannotStoreKey(_) => (Code::FailedPrecondition, "KEY_NOT_STORED"),
-            ApiError::HostRemoved(_) => (Code::Unauthenticated, "HOST_REMOVED"),
-            ApiError::Token(error) => (Code::PermissionDenied, error.reason()),
-            ApiError::Cluster(error) => error.code_and_reason(),
-            ApiError::Internal(_) => (Code::Internal, "INTERNAL"),
-        }
+            ApiError::VolumeNotFound { .. } => Reason::HostsUnresponsive,
+            ApiError::VolumeNotDeletable { code, .. } => return (*code, Reason::VolumeNotDeletable.as_str()),
+            ApiError::Witness => Reason::Witness,
+            ApiError::Environment(error) => error.reason(),
+            ApiError::Remote { code, .. } => return (*code, Reason::Elsewhere.as_str()),
+            ApiError::NoConsole { .. } => Reason::NoConsole,
+            ApiError::NoConnection { .. } => Reason::NoConnection,
+            ApiError::NoTelemetry { .. } => Reason::NoTelemetry,
+            ApiError::HostUnreachable { .. } => Reason::HostUnreachable,
+            ApiError::CannotStoreKey(_) => Reason::KeyNotStored,
+            ApiError::HostRemoved(_) => Reason::HostRemoved,
+            ApiError::Token(error) => error.reason(),
+            ApiError::Cluster(error) => error.reason(),
+            ApiError::Internal(_) => Reason::Internal,
+        };
+        (grpc_code(reason.code()), reason.as_str())
     }
 
     /// Details for programs: ids, and what would have been valid.
@@ -518,6 +505,10 @@ impl ApiError {
     }
 }
 
+fn grpc_code(code: plasmavmc_types::Code) -> Code {
+    code_from_number(code.grpc_number())
+}
+
 fn code_from_number(number: u32) -> Code {
     i32::try_from(number).map_or(Code::Unknown, Code::from_i32)
 }
@@ -542,15 +533,15 @@ pub enum BrowserLoginError {
 }
 
 impl BrowserLoginError {
-    fn code_and_reason(self) -> (Code, &'static str) {
+    fn reason(self) -> Reason {
         match self {
-            Self::Ended => (Code::Unauthenticated, "LOGIN_ENDED"),
-            Self::LinkRefused => (Code::Unauthenticated, "LINK_REFUSED"),
-            Self::WrongPassword => (Code::Unauthenticated, "WRONG_PASSWORD"),
-            Self::TotpRequired => (Code::Unauthenticated, "TOTP_REQUIRED"),
-            Self::WrongTotpCode => (Code::Unauthenticated, "WRONG_TOTP_CODE"),
-            Self::TooManyCodes { .. } => (Code::PermissionDenied, "TOO_MANY_CODES"),
-            Self::TooManyAttempts => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
+            Self::Ended => Reason::LoginEnded,
+            Self::LinkRefused => Reason::LinkRefused,
+            Self::WrongPassword => Reason::WrongPassword,
+            Self::TotpRequired => Reason::TotpRequired,
+            Self::WrongTotpCode => Reason::WrongTotpCode,
+            Self::TooManyCodes { .. } => Reason::TooManyCodes,
+            Self::TooManyAttempts => Reason::TooManyPasswords,
         }
     }
 }

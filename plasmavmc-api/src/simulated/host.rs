@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::Kv;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::view::{ClusterView, Stored, VmView};
 use plasmavmc_core::vms::lifecycle::{AdmissionVerdict, admission_verdict};
 use plasmavmc_store::clock::wall_ms;
@@ -206,7 +205,7 @@ impl SimulatedHost {
         let is_stop = matches!(kind, OperationKind::Stop { .. });
         let (next, ending) = match admission_verdict(kind, state) {
             AdmissionVerdict::Refused(reason, text) => {
-                let error = Code::FailedPrecondition.error(reason, text);
+                let error = reason.error(text);
                 (None, OperationState::Failed(error))
             }
             AdmissionVerdict::AlreadyDone(_) => (None, OperationState::Done),

@@ -16,7 +16,7 @@ use plasmavmc_core::stored::QuotaAmounts;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_store::{Entry, Key, Transaction, samples};
-use plasmavmc_types::{Image, ImageDigest, ImageName, Role, VmId, Volume};
+use plasmavmc_types::{Image, ImageDigest, ImageName, Reason, Role, VmId, Volume};
 
 use super::images::made_from;
 use super::limited::bob;
@@ -56,9 +56,7 @@ impl ApplyEffects for FakeGuests {
             self.ran.lock().push(script);
         }
         if stays {
-            let (code, reason) = (Code::DeadlineExceeded, "PROGRAM_STILL_RUNS");
-            let message = "it has not ended".to_owned();
-            return Err(ApiError::Guest { code, reason, message }.into());
+            return Err(ApiError::from(Reason::ProgramStillRuns.error("it has not ended")).into());
         }
         Ok(ScriptResult {
             has_succeeded,

@@ -3,7 +3,6 @@
 
 use std::num::NonZeroU64;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
@@ -14,7 +13,7 @@ use plasmavmc_core::{migration, plan};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, failpoint, new_operation_id};
-use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName};
+use plasmavmc_types::{OperationId, OperationKind, Reason, Task, VmId, VmName};
 use uuid::Uuid;
 
 use crate::backend::Backend;
@@ -170,7 +169,7 @@ pub fn action_transaction(
         let plan::ColdMigration::Ready(write) = plan_cold_migration(backend, view, heartbeat_ages, order, operation)?
         else {
             let message = format!("VM {} was started again, or its new replica was lost", view.vm_name(id));
-            return Err(rejection(Code::FailedPrecondition, "NOT_MIGRATABLE", message).into());
+            return Err(rejection(Reason::NotMigratable, message).into());
         };
         return Ok(*write);
     }
@@ -215,5 +214,5 @@ fn check_restartable(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), 
         "VM {name} was not stopped because it would fail to start again: its host {}. Fix this first",
         missing.join(", ")
     );
-    Err(rejection(Code::FailedPrecondition, "VM_COULD_NOT_START", message))
+    Err(rejection(Reason::VmCouldNotStart, message))
 }

@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::accept::accept_stale_replica;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::FindCopyRequest;
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, peers};
-use plasmavmc_types::{Decision, GuestOs, OperationId, ReplicaEpoch, VmId};
+use plasmavmc_types::{Decision, GuestOs, OperationId, Reason, ReplicaEpoch, VmId};
 
 use super::current_vm;
 use crate::Member;
@@ -31,10 +30,6 @@ pub async fn recover(member: &Member, backend: &Backend, request: api::RecoverVm
     current_vm(backend, vm).ok_or(ApiError::VmNotFound(request.id))
 }
 
-fn rejection(reason: &'static str, message: String) -> Rejection {
-    plasmavmc_core::vms::lifecycle::rejection(Code::FailedPrecondition, reason, message)
-}
-
 /// Asks a host for the epoch of its replica files: the record does not show whether they were deleted or restored.
 async fn query_replica_epoch(member: &Member, host: &str, vm: VmId) -> Result<Option<ReplicaEpoch>, Rejection> {
     let address = member.backend.read_view(|view| {
@@ -49,7 +44,7 @@ async fn query_replica_epoch(member: &Member, host: &str, vm: VmId) -> Result<Op
     let found = found.map_err(|status| {
         let why = status.message();
         rejection(
-            "NO_REPLICA",
+            Reason::NoReplica,
             format!("failed to check whether host {host} has the disks: {why}"),
         )
     })?;
@@ -64,12 +59,12 @@ fn recovery_transaction(
 ) -> Result<Transaction, Rejection> {
     let (name, from) = (view.vm_name(vm), &request.from_replica);
     let replica_set = ReplicaSet::for_vm(view, vm).filter(|replica_set| !replica_set.is_deleted());
-    let replica_set =
-        replica_set.ok_or_else(|| rejection("NO_REPLICA", format!("the disks of VM {name} are not replicated")))?;
+    let replica_set = replica_set
+        .ok_or_else(|| rejection(Reason::NoReplica, format!("the disks of VM {name} are not replicated")))?;
     let host = view.host_named(from);
-    let host = host.ok_or_else(|| rejection("NO_REPLICA", format!("host {from} not found")))?;
-    let write =
-        accept_stale_replica(&replica_set, host, files).map_err(|error| rejection("NO_REPLICA", error.to_string()))?;
+    let host = host.ok_or_else(|| rejection(Reason::NoReplica, format!("host {from} not found")))?;
+    let write = accept_stale_replica(&replica_set, host, files)
+        .map_err(|error| rejection(Reason::NoReplica, error.to_string()))?;
     let dated =
         |since: &str| format!("dates from {since}: everything that VM {name} has written since then would be lost");
     let loss = match replica_set.replica(host) {
@@ -86,7 +81,7 @@ fn recovery_transaction(
             ),
         };
         let message = format!("the replica on {from} {loss}. To continue, {first}accept the data loss");
-        return Err(rejection("LOSS_NOT_ACCEPTED", message));
+        return Err(rejection(Reason::LossNotAccepted, message));
     }
     let rollback = view
         .vm_record(vm)

@@ -8,9 +8,9 @@ use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::default_timeout_ms;
 use plasmavmc_proto::api;
-use plasmavmc_types::{DiskCopy, DiskTask, HostId, ImageName, OperationId, OperationKind, ShortName, VmId};
+use plasmavmc_types::{DiskCopy, DiskTask, HostId, ImageName, OperationId, OperationKind, Reason, ShortName, VmId};
 
-use super::item::{ItemContext, PollResult, precondition_error};
+use super::item::{ItemContext, PollResult};
 use crate::backups::jobs::disk_task;
 use crate::error::ApiError;
 use crate::images::create::forward_to_disk_host;
@@ -95,8 +95,8 @@ impl ItemContext<'_> {
                 ))
             })
             .await?;
-        let check = |view: &ClusterView| {
-            let is_done = is_disk_copy_done(view, vm, to).map_err(|why| precondition_error("MIGRATION_FAILED", why))?;
+        let check = |view: &ClusterView| -> PollResult<String> {
+            let is_done = is_disk_copy_done(view, vm, to).map_err(|why| Reason::MigrationFailed.error(why))?;
             Ok(is_done
                 .then(|| "in sync".to_owned())
                 .ok_or_else(|| format!("copying disks to {}", view.host_name(to))))

@@ -6,11 +6,11 @@ use futures::stream;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{connect_request, exec_end, guest_part};
 use plasmavmc_store::peers::NodeRpcClient;
-use plasmavmc_types::{OperationError, ReadinessProbe, VmId};
+use plasmavmc_types::{OperationError, ReadinessProbe, Reason, VmId};
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
-use super::item::{ItemContext, PollResult, precondition_error};
+use super::item::{ItemContext, PollResult};
 use crate::ApiError;
 use crate::console::{locate_vm_cached, no_connection_error};
 use crate::guests::forward_to_vm_host;
@@ -32,7 +32,7 @@ fn to_poll_result<T>(answer: Result<T, Status>) -> PollResult<T> {
         Code::InvalidArgument | Code::NotFound | Code::PermissionDenied | Code::Unimplemented
     );
     let error = OperationError::from(ApiError::from(status));
-    if is_final || error.reason == "AGENT_FORBIDS" {
+    if is_final || error.is(Reason::AgentForbids) {
         Err(error.into())
     } else {
         Ok(Err(error.message))
@@ -151,10 +151,9 @@ async fn probe_once(item: &ItemContext<'_>, vm: VmId, probe: &ReadinessProbe) ->
     match (probe, facts.cloud_init_errors) {
         (ReadinessProbe::Address, _) if facts.addresses.is_empty() => Ok(Err("the guest has no IP address".to_owned())),
         (ReadinessProbe::CloudInit, None) => Ok(Err("not finished yet".to_owned())),
-        (ReadinessProbe::CloudInit, Some(errors)) if !errors.is_empty() => Err(precondition_error(
-            "CLOUD_INIT_FAILED",
-            format!("cloud-init failed: {}", errors.join("; ")),
-        )),
+        (ReadinessProbe::CloudInit, Some(errors)) if !errors.is_empty() => Err(Reason::CloudInitFailed
+            .error(format!("cloud-init failed: {}", errors.join("; ")))
+            .into()),
         _ => Ok(Ok(())),
     }
 }

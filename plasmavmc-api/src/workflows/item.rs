@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::{cancel, workflow};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
@@ -10,8 +9,8 @@ use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation, Transaction, failpoint, task};
 use plasmavmc_types::{
-    HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, PoolName, Role, ShortName, VmId,
-    WorkAction, WorkItem,
+    Code, HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, PoolName, Reason, Role,
+    ShortName, VmId, WorkAction, WorkItem,
 };
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +22,6 @@ use crate::vms::{action, auto_pull, clone};
 use crate::{ApiError, Backend, Member, images};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const REASON_NOT_READY: &str = "NOT_READY";
 /// How often an item is repeated after a transient error.
 const MAX_RETRIES: u32 = 60;
 
@@ -58,11 +56,7 @@ async fn edit_item(running: &RunningOperation, id: OperationId, edit: impl Fn(&m
 
 /// Whether [`ItemContext::poll_until`] has given up.
 pub fn is_timeout(error: &ApiError) -> bool {
-    matches!(error, ApiError::Failed(error) if error.reason == REASON_NOT_READY)
-}
-
-pub fn precondition_error(reason: &str, message: impl Into<String>) -> ApiError {
-    Code::FailedPrecondition.error(reason, message).into()
+    matches!(error, ApiError::Failed(error) if error.is(Reason::NotReady))
 }
 
 /// The result of one poll: the value, or the reason to keep waiting.
@@ -135,7 +129,7 @@ impl<'a> ItemContext<'a> {
                 self.await_child(id).await.map_err(|error| match error {
                     // A retry would only find the same failed operation.
                     ApiError::Failed(error) if workflow::is_transient_error(&error) => {
-                        precondition_error("SNAPSHOT_FAILED", error.message)
+                        Reason::SnapshotFailed.error(error.message).into()
                     }
                     error => error,
                 })
@@ -303,10 +297,8 @@ impl<'a> ItemContext<'a> {
                     self.backend.find_vm(view, &order.vm)?,
                 )
             {
-                return Err(precondition_error(
-                    "OVERRULED",
-                    "the VM was stopped by another request and will not be started",
-                ));
+                let message = "the VM was stopped by another request and will not be started";
+                return Err(Reason::Overruled.error(message).into());
             }
             action::action_transaction(&self.backend, view, heartbeat_ages, &order, id)
         });
@@ -351,7 +343,8 @@ impl<'a> ItemContext<'a> {
                 Err(ApiError::Failed(error))
                     if error == operations::cancelled_error() && by != self.backend.requester =>
                 {
-                    Err(precondition_error("CONTENDED", "the shared pull was cancelled"))
+                    let error = Reason::Contended.error("the shared pull was cancelled");
+                    Err(error.with_code(Code::FailedPrecondition).into())
                 }
                 outcome => outcome.map(drop),
             }
@@ -406,10 +399,8 @@ impl<'a> ItemContext<'a> {
                 Err(blocker) => blocker,
             };
             if Instant::now() >= deadline {
-                return Err(precondition_error(
-                    REASON_NOT_READY,
-                    format!("timed out after {} s: {blocker}", timeout.as_secs()),
-                ));
+                let message = format!("timed out after {} s: {blocker}", timeout.as_secs());
+                return Err(Reason::NotReady.error(message).into());
             }
             if blocker != reported {
                 self.report_progress(&blocker);

@@ -15,9 +15,9 @@ use plasmavmc_core::vms::visible::{self, HostState};
 use plasmavmc_proto::api::PrepareHostShutdownRequest;
 use plasmavmc_proto::node::SwitchPowerRequest;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, WorkAction};
+use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, Reason, WorkAction};
 
-use super::item::{ItemContext, is_timeout, precondition_error};
+use super::item::{ItemContext, is_timeout};
 use super::upgrade::{DISK_COPY_TIMEOUT, migrate_vms_back};
 use crate::error::ApiError;
 use crate::hosts;
@@ -59,14 +59,12 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
         .backend
         .read_view(|view| view.departure(host).is_some_and(|it| it.stage_ms > 0))
     {
-        return Err(precondition_error("HOST_POWER", "the whole cluster is shutting down"));
+        return Err(Reason::HostPower.error("the whole cluster is shutting down").into());
     }
     if !power.is_reboot {
         if power_off(item, &power.boot).await?.is_none() && !is_repeated {
-            return Err(precondition_error(
-                "HOST_POWER",
-                "the host went offline before it could be powered off",
-            ));
+            let message = "the host went offline before it could be powered off";
+            return Err(Reason::HostPower.error(message).into());
         }
         return Ok("powering off".to_owned());
     }
@@ -231,10 +229,7 @@ async fn return_vms(item: &ItemContext<'_>, power: &mut HostPower) -> Result<(),
     }
     // The new kernel may be the cause, so no further host is rebooted.
     if !have_all_started {
-        return Err(precondition_error(
-            "HOST_POWER",
-            "rebooted, but not all VMs are running",
-        ));
+        return Err(Reason::HostPower.error("rebooted, but not all VMs are running").into());
     }
     Ok(())
 }
@@ -250,10 +245,8 @@ pub async fn shut_down_cluster(item: &ItemContext<'_>, all: &[HostBoot], stage_m
         for host in hosts {
             cancel_departure(item, host, true).await?;
         }
-        return Err(precondition_error(
-            "HOST_POWER",
-            "most hosts went down before the shutdown was complete",
-        ));
+        let message = "most hosts went down before the shutdown was complete";
+        return Err(Reason::HostPower.error(message).into());
     }
 
     let timeout_ms = stage_ms * item.backend.read_view(shutdown::stage_count);

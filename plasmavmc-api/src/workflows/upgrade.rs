@@ -11,9 +11,9 @@ use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::{HostPackage, PackageRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, new_operation_id, peers};
-use plasmavmc_types::{HostId, HostMode, HostUpgrade, Operation, UpgradePhase, VmId, VmState, WorkAction};
+use plasmavmc_types::{HostId, HostMode, HostUpgrade, Operation, Reason, UpgradePhase, VmId, VmState, WorkAction};
 
-use super::item::{ItemContext, PollResult, precondition_error};
+use super::item::{ItemContext, PollResult};
 use crate::upgrade::{call_host, host_loss_risk, peer_statuses};
 use crate::{ApiError, hosts};
 
@@ -216,5 +216,5 @@ pub(super) async fn migrate_vms_back(item: &ItemContext<'_>, host: HostId, vms: 
 }
 
 fn upgrade_failed(message: impl Into<String>) -> ApiError {
-    precondition_error("UPGRADE_FAILED", message)
+    Reason::UpgradeFailed.error(message).into()
 }

@@ -15,6 +15,7 @@ use plasmavmc_proto::api::{
     RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest,
     VmBackup,
 };
+use plasmavmc_types::Reason;
 
 use crate::args::{
     BackupCommand, BackupSelector, BootMilestone, PlanArgs, PlanCommand, RepositoryAccessArgs, RestoreArgs,
@@ -158,7 +159,7 @@ async fn create_backups(
         };
         match context.call(&format!("back up vm {vm}"), request).await {
             // It has never run.
-            Err(Failure::Rejected { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
+            Err(Failure::Rejected { answer, .. }) if all && answer.is(Reason::NoDisks) => Ok(()),
             started => wait_and_report(context, started?, wait).await,
         }
     };

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::LocalBoxFuture;
+use plasmavmc_types::Reason;
 use tonic::{Code, Status, Streaming};
 
 use crate::failure::{ErrorResponse, FailedAttempt, Failure, FailureCause};
@@ -224,7 +225,7 @@ fn classify_status(status: Status, limit: Duration) -> AttemptError {
         // A member that is cut off from the cluster runs into its deadline, while other members answer at once.
         Code::Unavailable | Code::DeadlineExceeded => unavailable(),
         Code::ResourceExhausted if is_overloaded(&status) => unavailable(),
-        Code::FailedPrecondition if ErrorResponse::from_status(&status).reason == "WITNESS" => unavailable(),
+        Code::FailedPrecondition if ErrorResponse::from_status(&status).is(Reason::Witness) => unavailable(),
         _ => return AttemptError::Final(status),
     })
 }
@@ -232,9 +233,9 @@ fn classify_status(status: Status, limit: Duration) -> AttemptError {
 /// Whether this server has too many clients or requests, as opposed to a full cluster. A server that refuses a
 /// whole connection does not send one of the cluster's reasons.
 fn is_overloaded(status: &Status) -> bool {
-    let reason = ErrorResponse::from_status(status).reason;
-    let of_server = ["", "TOO_MANY", "TOO_MANY_CONSOLES", "TOO_MANY_REQUESTS"];
-    of_server.contains(&reason.as_str())
+    let answer = ErrorResponse::from_status(status);
+    let of_server = [Reason::TooMany, Reason::TooManyConsoles, Reason::TooManyRequests];
+    answer.reason.is_empty() || of_server.iter().any(|reason| answer.is(*reason))
 }
 
 /// The innermost cause says what happened; the outer ones only say that something failed.
@@ -249,7 +250,7 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 /// Another round makes sense only if a server said when it can answer again, or if its store may only be restarting.
 fn retry_delay(tried: &[FailedAttempt], waited: Duration) -> Option<Duration> {
     let delays = tried.iter().filter_map(|tried| match &tried.cause {
-        FailureCause::Unavailable(answer) if answer.reason == "STORE_UNAVAILABLE" => {
+        FailureCause::Unavailable(answer) if answer.is(Reason::StoreUnavailable) => {
             (waited < STORE_RESTART_TIMEOUT).then_some(STORE_RETRY_DELAY)
         }
         FailureCause::Unavailable(answer) => answer.retry_after,

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_proto::api::problem::{Goal, Kind};
 use plasmavmc_proto::api::{ClusterStatusRequest, Host, ListHostsRequest, Problem};
+use plasmavmc_types::Reason;
 use tokio::net::TcpStream;
 
 use super::Finding;
@@ -65,7 +66,7 @@ fn problem_finding(problem: &Problem) -> Finding {
 
 fn status_error_finding(failure: &Failure) -> Finding {
     // Nothing is wrong with a host that was just installed.
-    if failure.reason().as_deref() == Some("NOT_IN_A_CLUSTER") {
+    if failure.reason().as_deref() == Some(Reason::NotInACluster.as_str()) {
         return Finding::note("cluster", "this host is not in a cluster yet")
             .with_remedy("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
     }

@@ -1,115 +1,120 @@
 //! The commands that help after an error. Servers send a reason and its details, and know no commands.
 
 use plasmavmc_proto::api::Operation;
+use plasmavmc_types::Reason;
 
 const PLACEHOLDER_KEYS: [&str; 4] = ["vm", "host", "image", "operation"];
 
-fn templates(reason: &str) -> &'static [&'static str] {
+fn templates(reason: Reason) -> &'static [&'static str] {
     match reason {
-        "VM_NOT_FOUND" => &["list the VMs: plasmavmc vm list"],
-        "HOST_NOT_FOUND" => &["list the hosts: plasmavmc host list"],
-        "NETWORK_NOT_FOUND" => &["list the networks: plasmavmc network list"],
-        "USER_NOT_FOUND" => &["list the users: plasmavmc user list"],
-        "IMAGE_NOT_FOUND" => &["list the images: plasmavmc image list"],
-        "POOL_NOT_FOUND" => &["list the pools: plasmavmc pool list"],
-        "VOLUME_NOT_FOUND" => &["list the volumes: plasmavmc volume list"],
-        "ENVIRONMENT_NOT_FOUND" => &["list the environments: plasmavmc environment list"],
-        "SNAPSHOT_NOT_FOUND" => &["list the snapshots: plasmavmc vm snapshot list {vm}"],
-        "BACKUP_NOT_FOUND" => &["list the backups: plasmavmc backup list"],
-        "PLAN_NOT_FOUND" => &["list the plans: plasmavmc backup plan list"],
-        "TARGET_NOT_FOUND" => &["add one: plasmavmc backup target add --help"],
-        "TARGET_UNREACHABLE" => &["if those hosts have no VMs to back up there, add --force"],
-        "IMAGE_UNKNOWN" => &[
+        Reason::VmNotFound => &["list the VMs: plasmavmc vm list"],
+        Reason::HostNotFound => &["list the hosts: plasmavmc host list"],
+        Reason::NetworkNotFound => &["list the networks: plasmavmc network list"],
+        Reason::UserNotFound => &["list the users: plasmavmc user list"],
+        Reason::ImageNotFound => &["list the images: plasmavmc image list"],
+        Reason::PoolNotFound => &["list the pools: plasmavmc pool list"],
+        Reason::VolumeNotFound => &["list the volumes: plasmavmc volume list"],
+        Reason::EnvironmentNotFound => &["list the environments: plasmavmc environment list"],
+        Reason::SnapshotNotFound => &["list the snapshots: plasmavmc vm snapshot list {vm}"],
+        Reason::BackupNotFound => &["list the backups: plasmavmc backup list"],
+        Reason::PlanNotFound => &["list the plans: plasmavmc backup plan list"],
+        Reason::TargetNotFound => &["add one: plasmavmc backup target add --help"],
+        Reason::TargetUnreachable => &["if those hosts have no VMs to back up there, add --force"],
+        Reason::ImageUnknown => &[
             "list the catalogue: plasmavmc image list --available",
             "from a URL: plasmavmc image pull {image} --url URL",
             "from a file: plasmavmc image import FILE --name {image}",
         ],
-        "URL_NOT_FOUND" => &["from another URL: plasmavmc image pull {image} --url URL"],
-        "NO_CHECKSUM" => &[
+        Reason::UrlNotFound => &["from another URL: plasmavmc image pull {image} --url URL"],
+        Reason::NoChecksum => &[
             "for an image of the catalogue: plasmavmc image pull {image} --allow-unverified",
             "for a URL, add --sha256 HEX or --allow-unverified",
         ],
-        "IMAGE_NAME_TAKEN" => &["to replace it, add --replace"],
-        "POOL_ELSEWHERE" => &["add --server with the address of {host}"],
-        "POOL_HAS_IMAGES" => &["to remove it and lose those images, add --force"],
-        "POOL_NOT_CHECKED" => &["to remove it without this check, add --force"],
-        "OPERATION_IN_PROGRESS" | "STILL_IN_PROGRESS" | "IN_PROGRESS" => &[
+        Reason::ImageNameTaken => &["to replace it, add --replace"],
+        Reason::PoolElsewhere => &["add --server with the address of {host}"],
+        Reason::PoolHasImages => &["to remove it and lose those images, add --force"],
+        Reason::PoolNotChecked => &["to remove it without this check, add --force"],
+        Reason::OperationInProgress | Reason::StillInProgress | Reason::InProgress => &[
             "wait for it: plasmavmc op wait {operation}",
             "or cancel it: plasmavmc op cancel {operation}",
         ],
-        "NOT_CANCELLABLE" => &["wait for it: plasmavmc op wait {operation}"],
-        "DELETION_PROTECTED" => &["allow the deletion: plasmavmc vm update {vm} --no-deletion-protection"],
-        "VM_RUNNING" => &["stop it: plasmavmc vm stop {vm}"],
-        "VM_FAILED" => &[
+        Reason::NotCancellable => &["wait for it: plasmavmc op wait {operation}"],
+        Reason::DeletionProtected => &["allow the deletion: plasmavmc vm update {vm} --no-deletion-protection"],
+        Reason::VmRunning => &["stop it: plasmavmc vm stop {vm}"],
+        Reason::VmFailed => &[
             "correct it: plasmavmc vm update {vm} --help",
             "or try again: plasmavmc vm start {vm}",
         ],
-        "AGENT_UNRESPONSIVE" => &[
+        Reason::AgentUnresponsive => &[
             "diagnose and repair it: plasmavmc guest ensure {vm}",
             "if the guest hangs: plasmavmc vm reset {vm}",
             "if it has no agent: plasmavmc vm update {vm} --set agent=none",
         ],
-        "NO_CONSOLE" | "NO_CONNECTION" | "DISKS_ELSEWHERE" => &["see its state: plasmavmc vm explain {vm}"],
-        "NO_TELEMETRY" => &["install the agent: plasmavmc guest ensure {vm}"],
-        "NOT_READY" | "PATCH_FAILED" | "CLOUD_INIT_FAILED" => &[
+        Reason::NoConsole | Reason::NoConnection | Reason::DisksElsewhere => {
+            &["see its state: plasmavmc vm explain {vm}"]
+        }
+        Reason::NoTelemetry => &["install the agent: plasmavmc guest ensure {vm}"],
+        Reason::NotReady | Reason::PatchFailed | Reason::CloudInitFailed => &[
             "check the guest: plasmavmc vm console {vm}",
             "then run this command again",
         ],
-        "DISK_IS_RAW" => &[
+        Reason::DiskIsRaw => &[
             "stop it: plasmavmc vm stop {vm}",
             "then convert it: plasmavmc vm clone {vm} NAME",
         ],
-        "VM_EXISTS" => &[
+        Reason::VmExists => &[
             "to restore it as a new VM, add --as NAME",
             "to replace the disks: plasmavmc backup restore {vm}",
         ],
-        "RESTORE_HOST_OFFLINE" => &["once the host is off: plasmavmc backup restore {vm} --host-is-dead --start"],
-        "UNDO_EXISTS" => &[
+        Reason::RestoreHostOffline => &["once the host is off: plasmavmc backup restore {vm} --host-is-dead --start"],
+        Reason::UndoExists => &[
             "to delete those disks, add --discard-undo",
             "to get them back: plasmavmc vm snapshot revert {vm} undo",
         ],
-        "LOSS_NOT_ACCEPTED" => &["to accept the loss, add --accept-loss"],
+        Reason::LossNotAccepted => &["to accept the loss, add --accept-loss"],
         _ => access_templates(reason),
     }
 }
 
-fn access_templates(reason: &str) -> &'static [&'static str] {
+fn access_templates(reason: Reason) -> &'static [&'static str] {
     match reason {
-        "NOT_IN_A_CLUSTER" => &[
+        Reason::NotInACluster => &[
             "create a cluster: plasmavmc cluster init",
             "or join one: plasmavmc cluster join INVITATION",
             "or log in to a remote cluster: plasmavmc login INVITATION",
         ],
-        "NOT_LOGGED_IN" | "NOT_ENCRYPTED" | "LOGIN_REFUSED" | "LOGIN_EXPIRED" => &[
+        Reason::NotLoggedIn | Reason::NotEncrypted | Reason::LoginRefused | Reason::LoginExpired => &[
             "on a host, create an invitation: plasmavmc user add NAME",
             "then here: plasmavmc login INVITATION",
         ],
-        "PORT_NOT_GRANTED" => &[
+        Reason::PortNotGranted => &[
             "an admin can grant it: plasmavmc user set NAME --role ROLE --only KEY=VALUE --ports PORTS, with all other \
              limits that 'plasmavmc user list' shows",
         ],
-        "LOGIN_OF_HOST" => &[
+        Reason::LoginOfHost => &[
             "as root on the new host: plasmavmc cluster join INVITATION",
             "to invite a user: plasmavmc user add NAME",
         ],
-        "TOKEN_OF_USER" => &[
+        Reason::TokenOfUser => &[
             "log in with it: plasmavmc login INVITATION",
             "to invite a host: plasmavmc cluster token",
         ],
-        "TOKEN_UNKNOWN" | "TOKEN_EXPIRED" | "TOKEN_USED_UP" => &["on a host of the cluster: plasmavmc cluster token"],
-        "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_UNRESPONSIVE" => {
+        Reason::TokenUnknown | Reason::TokenExpired | Reason::TokenUsedUp => {
+            &["on a host of the cluster: plasmavmc cluster token"]
+        }
+        Reason::HostIdTaken | Reason::HostAddressTaken | Reason::HostUnconfirmed | Reason::HostUnresponsive => {
             &["if the host is permanently lost: plasmavmc cluster remove {host} --dead"]
         }
-        "HOST_HAS_VMS" => &[
+        Reason::HostHasVms => &[
             "move its VMs away: plasmavmc host drain {host}",
             "if the host is permanently lost: plasmavmc cluster remove {host} --dead",
         ],
-        "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
+        Reason::KeyNotTaken | Reason::OldKeyInUse => &[
             "remove a permanently lost host: plasmavmc cluster remove {host} --dead",
             "then: plasmavmc cluster rotate-ca",
             "or, after a theft: plasmavmc cluster rotate-ca --stolen",
         ],
-        "KEY_ROTATION_IN_PROGRESS" => &["finish it: plasmavmc cluster rotate-ca"],
+        Reason::KeyRotationInProgress => &["finish it: plasmavmc cluster rotate-ca"],
         _ => &[],
     }
 }
@@ -120,7 +125,8 @@ pub fn for_reason<'a>(reason: &str, detail: impl Fn(&str) -> Option<&'a String>)
         let value = detail(key).filter(|value| !value.is_empty()).cloned();
         text.replace(&format!("{{{key}}}"), &value.unwrap_or_else(|| key.to_uppercase()))
     };
-    templates(reason)
+    let known: &[&str] = reason.parse::<Reason>().map(templates).unwrap_or_default();
+    known
         .iter()
         .map(|template| PLACEHOLDER_KEYS.iter().fold((*template).to_owned(), fill))
         .collect()

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -67,6 +68,10 @@ impl ErrorResponse {
         answer.violations.clone_from(&answer.fields);
         answer.drop_repetitions();
         answer
+    }
+
+    pub fn is(&self, reason: Reason) -> bool {
+        self.reason == reason.as_str()
     }
 
     /// Servers repeat some sentences in several places; the user should read them once.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use plasmavmc_proto::api::exec_end::End;
 use plasmavmc_proto::api::guest_service_client::GuestServiceClient;
 use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse};
+use plasmavmc_types::Reason;
 use tokio::time::timeout;
 
 use super::guest_client;
@@ -44,7 +45,7 @@ pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<
 /// If the guest could not start the program, the exit status distinguishes "not found" from "not executable".
 fn with_shell_exit_code(failure: Failure) -> Failure {
     match failure {
-        Failure::Rejected { action, answer } if answer.reason == "GUEST_REFUSED" => {
+        Failure::Rejected { action, answer } if answer.is(Reason::GuestRefused) => {
             // The guest agent says why only in words.
             let exit_kind = match answer.message.contains("No such file or directory") {
                 true => ExitKind::ProgramNotFound,

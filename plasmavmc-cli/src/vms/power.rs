@@ -6,6 +6,7 @@ use plasmavmc_proto::api::{
     DeleteVmRequest, MigrateVmRequest, Operation, PauseVmRequest, RecoverVmRequest, ResetVmRequest, ResumeVmRequest,
     Vm, VmSpec, vm,
 };
+use plasmavmc_types::Reason;
 
 use super::confirm::{confirm, is_interactive};
 use super::inspect::fetch_vm;
@@ -196,8 +197,8 @@ pub async fn wait_and_report(
 }
 
 pub fn with_agent_hint(failure: Failure) -> Failure {
-    match failure.reason().as_deref() {
-        Some("AGENT_UNRESPONSIVE") => {
+    match failure.reason().and_then(|reason| reason.parse().ok()) {
+        Some(Reason::AgentUnresponsive) => {
             failure.map_message(|text| format!("{text}. If the guest is still booting, wait and try again"))
         }
         _ => failure,

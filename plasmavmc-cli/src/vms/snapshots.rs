@@ -4,6 +4,7 @@ use plasmavmc_proto::api::{
     CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, MoveVmDisksRequest, Operation,
     RevertSnapshotRequest, ScrubVmRequest, Snapshot,
 };
+use plasmavmc_types::Reason;
 
 use super::{confirm, is_interactive};
 use crate::args::{SnapshotCommand, WaitArgs};
@@ -67,7 +68,7 @@ async fn request_snapshot(context: &Context, vm: &str, name: &str, description: 
 pub async fn take_before_change(context: &Context, vm: &str, command: &str) -> Result<(), Failure> {
     let name = timestamped_name(command);
     match request_snapshot(context, vm, &name, format!("before 'plasmavmc {command}'")).await {
-        Err(Failure::Rejected { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
+        Err(Failure::Rejected { answer, .. }) if answer.is(Reason::NoDisks) => return Ok(()),
         begun => progress::wait_silently(context, begun?).await?,
     };
     context.print_note(&format!(

@@ -9,11 +9,10 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Disk, DiskTask, LabelKey, LabelValue, NicNetwork, Operation, PoolName, ShortName, UserName, ValidationError,
-    VmDefaults, VmId, VmName, VmRecord, VmRecordFields, VmRef, VmSpec, VmSpecFields,
+    Disk, DiskTask, LabelKey, LabelValue, NicNetwork, Operation, PoolName, Reason, ShortName, UserName,
+    ValidationError, VmDefaults, VmId, VmName, VmRecord, VmRecordFields, VmRef, VmSpec, VmSpecFields,
 };
 
-use crate::code::Code;
 use crate::problem::{Cause, Goal, Problem, Subject};
 use crate::snapshots;
 use crate::snapshots::disk_move::moved_disk;
@@ -238,7 +237,7 @@ impl Scope {
             return Ok(());
         }
         let message = format!("user {user} has a disk quota and therefore cannot {what}: ask an admin");
-        Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
+        Err(rejection(Reason::NotAllowed, message))
     }
 
     fn charge_quota(
@@ -256,7 +255,7 @@ impl Scope {
         let stored = stored.filter(|stored| Self::for_user(user, &stored.value) == *self);
         let Some((stored, limits)) = stored.and_then(|stored| Some((stored, stored.value.only.as_ref()?))) else {
             let message = format!("user {user} was removed or changed during the request: log in again");
-            return Err(rejection(Code::Aborted, "USER_CHANGED", message));
+            return Err(rejection(Reason::UserChanged, message));
         };
         check_privileges(user, limits, requested, vm_spec(view, vm))?;
         check_granted_ports(user, limits, requested, vm_spec(view, vm))?;
@@ -294,7 +293,7 @@ impl Scope {
                     "{what} quota exceeded for user {user}: limit {quota}{unit}, {used}{unit} in use, {more}{unit} \
                      more requested. Free up resources, or ask an admin to raise the quota"
                 );
-                return Err(rejection(Code::ResourceExhausted, "QUOTA_EXCEEDED", message));
+                return Err(rejection(Reason::QuotaExceeded, message));
             }
             takes_more |= is_limited;
         }
@@ -349,7 +348,7 @@ fn check_privileges(
         }
         None => return Ok(()),
     };
-    Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
+    Err(rejection(Reason::NotAllowed, message))
 }
 
 /// Rejects ports that no admin has granted to the user, unless the VM already has them. Clients take what answers at a
@@ -375,7 +374,7 @@ fn check_granted_ports(
     };
     let port = exposed.port;
     let message = format!("user {user} is not allowed to expose port {port}{granted}: ask an admin to grant it");
-    Err(rejection(Code::PermissionDenied, "PORT_NOT_GRANTED", message))
+    Err(rejection(Reason::PortNotGranted, message))
 }
 
 /// Refuses a new label that would charge the VM to another user, and show it to them as their own.
@@ -398,7 +397,7 @@ fn check_foreign_labels(
         Some((key, value)) => {
             let message =
                 format!("the label {key}={value} assigns the VM to another user, which requires the admin role");
-            Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
+            Err(rejection(Reason::NotAllowed, message))
         }
         None => Ok(()),
     }
@@ -416,7 +415,7 @@ fn check_running_vcpus(
     let has_fewer = vm_spec(view, vm).is_some_and(|before| requested.vcpus < before.vcpus);
     if limits.quota.vcpus > 0 && is_running && has_fewer {
         let message = format!("user {user} has a vCPU quota and cannot remove vCPUs from a running VM: stop it first");
-        return Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message));
+        return Err(rejection(Reason::NotAllowed, message));
     }
     Ok(())
 }

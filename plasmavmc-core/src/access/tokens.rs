@@ -2,9 +2,8 @@
 //!
 //! Must never: let a token do more than its user may, or outlive its user.
 
-use plasmavmc_types::{Role, ShortName};
+use plasmavmc_types::{Reason, Role, ShortName};
 
-use crate::code::Code;
 use crate::stored::{ApiToken, User};
 use crate::vms::lifecycle::{Rejection, rejection};
 
@@ -41,15 +40,15 @@ pub fn add(user: &User, name: &ShortName, token: ApiToken) -> Result<User, Rejec
             "the user has the role {}, so a token cannot have the role {}",
             user.role, token.role
         );
-        return Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message));
+        return Err(rejection(Reason::NotAllowed, message));
     }
     if user.tokens.contains_key(name) {
         let message = format!("token {name} already exists: revoke it, or choose another name");
-        return Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message));
+        return Err(rejection(Reason::NameTaken, message));
     }
     if user.tokens.len() >= MAX_TOKENS {
         let message = format!("a user can have {MAX_TOKENS} tokens: revoke one first");
-        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_TOKENS", message));
+        return Err(rejection(Reason::TooManyTokens, message));
     }
     let mut user = user.clone();
     user.tokens.insert(name.clone(), token);
@@ -61,11 +60,7 @@ pub fn remove(user: &User, name: &str) -> Result<User, Rejection> {
     let mut rest = user.clone();
     rest.tokens.retain(|known, _| known.as_str() != name);
     match rest == *user {
-        true => Err(rejection(
-            Code::NotFound,
-            "API_TOKEN_NOT_FOUND",
-            format!("token {name} not found"),
-        )),
+        true => Err(rejection(Reason::ApiTokenNotFound, format!("token {name} not found"))),
         false => Ok(rest),
     }
 }
@@ -73,7 +68,7 @@ pub fn remove(user: &User, name: &str) -> Result<User, Rejection> {
 /// With a password, a browser login or another token, the holder of a token would get its user's role, and keep it.
 pub fn refusal_for_token() -> Rejection {
     let message = "a token cannot change how its own user logs in: use the web page, or ask an admin";
-    rejection(Code::PermissionDenied, "NOT_ALLOWED", message.to_owned())
+    rejection(Reason::NotAllowed, message.to_owned())
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
 //! Which devices may be added and removed, and which ones a VM may have.
 
-use plasmavmc_types::{Device, DeviceBus, ShortName, VmSpec};
+use plasmavmc_types::{Code, Device, DeviceBus, Reason, ShortName, VmSpec};
 
 use super::AdmissionError;
-use crate::code::Code;
 use crate::devices::{candidates, excluding_device, only_usable, owner};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
@@ -14,7 +13,6 @@ const MAX_DEVICES: usize = 256;
 
 /// Completes a new device from its hardware. `None`: it exists already.
 pub fn admit(view: &ClusterView, name: &ShortName, requested: &Device) -> Result<Option<Device>, AdmissionError> {
-    let refuse = |code, reason, message| Err(rejection(code, reason, message).into());
     if let Some(Device { serial, hosts, .. }) = view.devices.get(name).map(|it| &it.value) {
         let mut completed = requested.clone();
         if completed.serial.is_empty() {
@@ -26,12 +24,13 @@ pub fn admit(view: &ClusterView, name: &ShortName, requested: &Device) -> Result
         let message = format!("device {name} already exists: choose another name");
         return match completed == view.devices[name].value {
             true => Ok(None),
-            false => refuse(Code::AlreadyExists, "NAME_TAKEN", message),
+            false => Err(rejection(Reason::NameTaken, message).into()),
         };
     }
     if view.devices.len() >= MAX_DEVICES {
         let message = format!("a cluster can have at most {MAX_DEVICES} devices: remove one first");
-        return refuse(Code::ResourceExhausted, "DEVICE_UNAVAILABLE", message);
+        let refusal = rejection(Reason::DeviceUnavailable, message).with_code(Code::ResourceExhausted);
+        return Err(refusal.into());
     }
     if let Some(host) = requested.hosts.iter().find(|it| view.host_named(it.as_str()).is_none()) {
         let problem = format!("refers to host {host}, which does not exist");
@@ -45,9 +44,9 @@ pub fn admit(view: &ClusterView, name: &ShortName, requested: &Device) -> Result
             None => Ok(device),
         }
     });
-    complete.map(Some).or_else(|why| {
+    complete.map(Some).map_err(|why| {
         let message = format!("{} device {} {why}", requested.bus, requested.id);
-        refuse(Code::FailedPrecondition, "DEVICE_UNAVAILABLE", message)
+        rejection(Reason::DeviceUnavailable, message).into()
     })
 }
 
@@ -82,11 +81,11 @@ pub fn create(view: &ClusterView, name: &ShortName, device: &Device) -> Result<O
 pub fn delete(view: &ClusterView, name: &ShortName) -> Result<Transaction, Rejection> {
     let Some(device) = view.devices.get(name) else {
         let message = format!("device {name} does not exist");
-        return Err(rejection(Code::NotFound, "DEVICE_NOT_FOUND", message));
+        return Err(rejection(Reason::DeviceNotFound, message));
     };
     if let Some(vm) = owner(view, name) {
         let message = format!("VM {} has device {name}: remove it from the VM first", view.vm_name(vm));
-        return Err(rejection(Code::FailedPrecondition, "DEVICE_IN_USE", message));
+        return Err(rejection(Reason::DeviceInUse, message));
     }
     Ok(Transaction::new().delete_if_unchanged(Key::Device(name.clone()), Some(device)))
 }

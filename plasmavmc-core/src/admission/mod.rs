@@ -19,11 +19,10 @@ pub mod subnets;
 
 pub(crate) use disks::check_existing_disks;
 pub use limited::check_name_free;
-use plasmavmc_types::{Affinity, Role, ValidationError, Validator, VmId, VmNumber, VmRecord, VmSpec};
+use plasmavmc_types::{Affinity, Reason, Role, ValidationError, Validator, VmId, VmNumber, VmRecord, VmSpec};
 
 use crate::access::scope::Scope;
 use crate::admission::references::unknown_resources;
-use crate::code::Code;
 use crate::failover::ha;
 use crate::migration;
 use crate::networks::addresses::assign_addresses;
@@ -68,29 +67,29 @@ impl AdmissionError {
 impl Rejection {
     pub fn needs_admin(action: String) -> Self {
         let message = format!("only an admin can {action}: ask an admin, or run this as root on a host");
-        rejection(Code::PermissionDenied, "NEEDS_ADMIN", message)
+        rejection(Reason::NeedsAdmin, message)
     }
 
     pub fn needs_all_vm_access(action: &str) -> Self {
         let message = format!("only users with access to all VMs can {action}: ask an admin");
-        rejection(Code::PermissionDenied, "NEEDS_FULL_VIEW", message)
+        rejection(Reason::NeedsFullView, message)
     }
 
     fn name_taken(name: String) -> Self {
         let message = format!("VM {name} already exists: update it, delete it, or choose another name");
-        rejection(Code::AlreadyExists, "NAME_TAKEN", message)
+        rejection(Reason::NameTaken, message)
     }
 
     pub(crate) fn name_taken_by_hidden_vm(name: String) -> Self {
         let message = format!("the name {name} is already in use: choose another one");
-        rejection(Code::AlreadyExists, "NAME_TAKEN", message)
+        rejection(Reason::NameTaken, message)
     }
 
     pub fn stale_generation(expected: u64, current: u64) -> Self {
         let message = format!(
             "the VM was modified by another request (generation {current}, expected {expected}): reload it and try again"
         );
-        rejection(Code::Aborted, "STALE_GENERATION", message).with_detail("generation", current)
+        rejection(Reason::StaleGeneration, message).with_detail("generation", current)
     }
 }
 
@@ -151,7 +150,7 @@ impl AdmissionControl<'_> {
             check_name_free(self.scope, view, vm, &spec.name)?;
             let message =
                 format!("vmid {number} is already in use: choose another, or omit it to assign one automatically");
-            return Err(rejection(Code::AlreadyExists, "VMID_TAKEN", message).into());
+            return Err(rejection(Reason::VmidTaken, message).into());
         }
         Ok((spec, new.number, charge))
     }
@@ -321,6 +320,8 @@ pub fn check_generation(record: &VmRecord, expected: u64) -> Result<(), Admissio
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_types::Code;
+
     use super::*;
     use crate::samples::{Cluster, host_id, vm_id};
     use crate::snapshots::tests::{disk, with_disk};
@@ -344,7 +345,7 @@ mod tests {
         let Err(AdmissionError::Rejected(refusal)) = &refused else {
             panic!("{refused:?}");
         };
-        assert_eq!((refusal.code, refusal.reason), (Code::Aborted, "DISKS_BUSY"));
+        assert_eq!((refusal.code, refusal.reason), (Code::Aborted, Reason::DisksBusy));
         admission.admit_update(&view, &view, &current, current.spec()).unwrap();
     }
 

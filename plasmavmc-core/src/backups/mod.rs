@@ -7,11 +7,10 @@ pub mod targets;
 use std::cmp::Reverse;
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, Disk, DiskTask, HostId, LastBackup, Operation, OperationId,
-    RepositoryTask, ShortName, Task, VmId, VmName, VmRecord,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, Code, Disk, DiskTask, HostId, LastBackup, Operation,
+    OperationId, Reason, RepositoryTask, ShortName, Task, VmId, VmName, VmRecord,
 };
 
-use crate::code::Code;
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::snapshots::{self, VmDisks};
 use crate::stored::Entry;
@@ -180,7 +179,7 @@ pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<L
     backup_state(view, vm, target).last.ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("VM {vm} has no backup in {target} yet: create one first");
-        rejection(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
+        rejection(Reason::BackupNotFound, message).with_code(Code::FailedPrecondition)
     })
 }
 

@@ -10,12 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{
     AgentPolicy, AttemptId, BackupState, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey,
     LabelValue, LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement,
-    PoolName, ReadyCondition, RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber,
+    PoolName, ReadyCondition, Reason, RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber,
     VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
-use crate::code::Code;
 use crate::devices::disks;
 use crate::networks::addresses::assign_addresses;
 use crate::placement::{ClusterLoad, Scheduler};
@@ -292,7 +291,7 @@ fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut
 pub fn check_name_free(view: &ClusterView, name: &VmName) -> Result<(), Rejection> {
     if view.names.contains_key(name) {
         let message = format!("VM {name} already exists: choose another name");
-        return Err(rejection(Code::FailedPrecondition, "VM_CONFLICT", message));
+        return Err(rejection(Reason::VmConflict, message));
     }
     Ok(())
 }
@@ -317,7 +316,7 @@ pub fn check_no_conflicts(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result
     } else {
         return Ok(());
     };
-    Err(rejection(Code::FailedPrecondition, "VM_CONFLICT", message))
+    Err(rejection(Reason::VmConflict, message))
 }
 
 /// The host for a VM that is not stored yet: the best one, or the one that is asked for.
@@ -339,7 +338,7 @@ pub fn choose_host(
         let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
         let each: Vec<String> = verdicts.map(|it| it.describe()).collect();
         let message = format!("no host can run VM {}: {}", record.spec().name, each.join("; "));
-        rejection(Code::ResourceExhausted, "NO_HOST", message)
+        rejection(Reason::NoHost, message)
     })
 }
 
@@ -552,7 +551,7 @@ pub fn check_vm_encryption(
              start it",
             notes.join("; ")
         );
-        return Err(rejection(Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", message));
+        return Err(rejection(Reason::NetworkNotEncrypted, message));
     }
     Ok(notes)
 }
@@ -577,7 +576,7 @@ pub fn check_stays_encrypted(view: &ClusterView, entries: &[Entry]) -> Result<()
                 "network {name} is encrypted in the backup, but not in this cluster, so VM {vm} would send in plain \
                  text. Connect the VMs of this cluster to another network, delete network {name}, and restore again"
             );
-            return Err(rejection(Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", message));
+            return Err(rejection(Reason::NetworkNotEncrypted, message));
         }
     }
     Ok(())

@@ -1,9 +1,8 @@
 //! Finds and removes backup targets and plans.
 
-use plasmavmc_types::{BackupPlan, BackupTarget, ShortName};
+use plasmavmc_types::{BackupPlan, BackupTarget, Reason, ShortName};
 
 use super::{edit_target, is_target_in_use, live_restore};
-use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
@@ -22,14 +21,14 @@ pub fn find_target(view: &ClusterView, text: &str) -> Result<(ShortName, BackupT
         (None, _) => format!("backup target {text} not found (available: {})", names.join(", ")),
         (Some(_), Some(_)) => format!("multiple backup targets exist: specify one of {}", names.join(", ")),
     };
-    Err(rejection(Code::NotFound, "TARGET_NOT_FOUND", message))
+    Err(rejection(Reason::TargetNotFound, message))
 }
 
 pub fn confirm_key(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, Rejection> {
     let (name, target) = find_target(view, name)?;
     if target.repository.key != key {
         let message = "wrong key for the repository".to_owned();
-        return Err(rejection(Code::FailedPrecondition, "WRONG_KEY", message));
+        return Err(rejection(Reason::WrongKey, message));
     }
     let confirm = |target: &mut BackupTarget| target.is_key_confirmed = true;
     Ok(edit_target(view, &name, Transaction::new(), confirm))
@@ -47,13 +46,13 @@ pub fn remove_target(view: &ClusterView, name: &ShortName) -> Result<Transaction
             return Ok(Transaction::new().delete_if_unchanged(key, view.backup_targets.get(name)));
         }
     };
-    Err(rejection(Code::FailedPrecondition, "TARGET_IN_USE", why))
+    Err(rejection(Reason::TargetInUse, why))
 }
 
 fn find_plan<'a>(view: &'a ClusterView, name: &ShortName) -> Result<&'a Stored<BackupPlan>, Rejection> {
     let message = format!("backup plan {name} not found");
     let found = view.backup_plans.get(name);
-    found.ok_or_else(|| rejection(Code::NotFound, "PLAN_NOT_FOUND", message))
+    found.ok_or_else(|| rejection(Reason::PlanNotFound, message))
 }
 
 pub fn enable_plan(view: &ClusterView, name: &ShortName, now_ms: u64) -> Result<Transaction, Rejection> {

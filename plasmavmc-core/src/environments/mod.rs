@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     CompletedScript, DesiredPower, Environment, EnvironmentObject, ObservedState, Operation, OperationKind,
-    OperationState, ShortName, VmId,
+    OperationState, Reason, ShortName, VmId,
 };
 
 use crate::access::scope::Scope;
-use crate::code::Code;
 use crate::operations::environments::without_missing_objects;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
@@ -33,7 +32,7 @@ pub fn check_owner(view: &ClusterView, scope: &Scope, name: &ShortName) -> Resul
         ),
         _ => format!("environment {name} belongs to another user: choose another name"),
     };
-    Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message))
+    Err(rejection(Reason::NameTaken, message))
 }
 
 /// Sorts VMs so that each comes after its dependencies, whose indexes are in `needs`. The error is a dependency cycle,
@@ -208,7 +207,7 @@ mod tests {
         let waits = Cluster::with_hosts(1).with_vm(1);
         check(&waits, None);
         let late = |operation: &mut Operation| {
-            operation.state = OperationState::Failed(Code::DeadlineExceeded.error("NO_HOST_FITS", "no host fits"));
+            operation.state = OperationState::Failed(Reason::NoHostFits.error("no host fits"));
         };
         let late = waits.with_custom_operation(1, 1, OperationKind::Create, late);
         check(&late, Some("no host fits"));

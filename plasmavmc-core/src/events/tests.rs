@@ -1,7 +1,6 @@
-use plasmavmc_types::{ImageDigest, OperationKind, VmStatusFields};
+use plasmavmc_types::{ImageDigest, OperationKind, Reason, VmStatusFields};
 
 use super::*;
-use crate::code::Code;
 use crate::samples::{Cluster, NOW_MS, host_id, operation_id, qemu_process, vm_id};
 use crate::stored::DecisionId;
 
@@ -128,7 +127,7 @@ fn operations_begin_and_end() {
         Changed::Operation(&id, None, Some(pending)),
         Some(("operation.begun", "reboot of VM vm1 requested")),
     );
-    let error = Code::Aborted.error("X", "it went wrong");
+    let error = Reason::Superseded.error("it went wrong");
     let failed = pending.with_state(OperationState::Failed(error), "", NOW_MS);
     let event = check(
         &view,
@@ -175,7 +174,7 @@ fn the_progress_of_a_job_is_no_event_but_its_end_is() {
     };
     of_job(Some(running), Some(&further), None);
     let failed = Operation {
-        state: OperationState::Failed(Code::Aborted.error("X", "it went wrong")),
+        state: OperationState::Failed(Reason::Superseded.error("it went wrong")),
         ..running.clone()
     };
     let ended = ("operation.ended", "pull of image debian-12 failed: it went wrong");

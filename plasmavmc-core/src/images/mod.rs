@@ -11,10 +11,10 @@ pub mod scrub;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Disk, DiskLocation, HostId, ImageDigest, OperationId, PoolName, ShortName, UserName, VmId, VmRecord, VmSpec, Volume,
+    Code, Disk, DiskLocation, HostId, ImageDigest, OperationId, PoolName, Reason, ShortName, UserName, VmId, VmRecord,
+    VmSpec, Volume,
 };
 
-use crate::code::Code;
 use crate::view::{ClusterView, VmView};
 use crate::vms::conditions::{CREATING_DISKS, CREATION_FAILED_PREFIX, text_of};
 use crate::vms::lifecycle::{Rejection, check_disks_settled, check_not_deleted, rejection};
@@ -46,21 +46,21 @@ pub fn source_disk(
     disk_name: &str,
     snapshot: Option<&ShortName>,
 ) -> Result<SourceDisk, Rejection> {
-    let vm_view = view.vms.get(&vm);
-    let Some((vm_view, record)) = vm_view.and_then(|vm_view| Some((vm_view, vm_view.record.as_ref()?))) else {
-        return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
+    let Some((vm_view, record)) = view.vms.get(&vm).and_then(|it| Some((it, it.record.as_ref()?))) else {
+        return Err(rejection(Reason::VmNotFound, format!("VM {vm} not found")));
     };
     check_not_deleted(&record.value, &[])?;
     check_disks_settled(vm_view)?;
     let spec = record.value.spec();
     let name = &spec.name;
-    let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));
+    let refuse = |reason, message| Err(rejection(reason, message).with_detail("vm", name));
     if snapshot.is_none() && !is_off(vm_view) {
         let message = format!("VM {name} is not stopped: stop it, or copy the disk from a snapshot");
-        return refuse("VM_RUNNING", message);
+        return refuse(Reason::VmRunning, message);
     }
     if let Some(why) = crate::snapshots::start_blocker(view, vm) {
-        return refuse("DISKS_BUSY", format!("VM {name} is busy: {why}"));
+        let busy = rejection(Reason::DisksBusy, format!("VM {name} is busy: {why}"));
+        return Err(busy.with_code(Code::FailedPrecondition).with_detail("vm", name));
     }
     let own = spec.disks.iter().filter_map(|disk| Some((disk, disk.own_volume()?)));
     let own: Vec<(&Disk, Volume)> = own.collect();
@@ -76,7 +76,7 @@ pub fn source_disk(
                 names.join(", ")
             ),
         };
-        return refuse("NO_SUCH_DISK", message);
+        return refuse(Reason::NoSuchDisk, message);
     };
     let created_volumes = vm_view.status.as_ref().map(|status| status.value.volumes.clone());
     let created_volumes = created_volumes.unwrap_or_default();
@@ -84,7 +84,7 @@ pub fn source_disk(
     let Some(placement) = placement else {
         let disk = &disk.name;
         let message = format!("disk {disk} of VM {name} has not been created yet: start the VM once");
-        return refuse("DISK_NOT_CREATED", message);
+        return refuse(Reason::DiskNotCreated, message);
     };
     if view.open_session_epoch(placement.value.host).is_none() {
         let host = view.host_name(placement.value.host);
@@ -92,7 +92,7 @@ pub fn source_disk(
             "host {host} of VM {name} is offline: start the host, or, if the VM has a replica or shared disks, \
              start and stop the VM to move it"
         );
-        return refuse("DISKS_ELSEWHERE", message);
+        return refuse(Reason::DisksElsewhere, message);
     }
     let image = disk.image.as_ref().and_then(|image| view.images.get(image));
     let user = spec.cloud_init.as_ref().map(|cloud_init| cloud_init.user.clone());
@@ -114,8 +114,7 @@ pub fn source_disk(
 fn find_seal(view: &ClusterView, vm: VmId, name: &ShortName, volume: &Volume) -> Result<OperationId, Rejection> {
     if crate::snapshots::replaced_disks(view, vm, name).is_some() {
         return Err(rejection(
-            Code::FailedPrecondition,
-            "NO_SUCH_DISK",
+            Reason::NoSuchDisk,
             format!("snapshot {name} cannot be copied: revert to it first"),
         ));
     }
@@ -125,7 +124,7 @@ fn find_seal(view: &ClusterView, vm: VmId, name: &ShortName, volume: &Volume) ->
         .volumes
         .contains(volume)
         .then_some(snapshot.job)
-        .ok_or_else(|| rejection(Code::FailedPrecondition, "NO_SUCH_DISK", message))
+        .ok_or_else(|| rejection(Reason::NoSuchDisk, message))
 }
 
 /// Whether a VM gets its disks although it is off, because no image of the cluster stands for their data: it is a clone,
@@ -169,7 +168,7 @@ pub fn disk_creation_step(view: &ClusterView, id: VmId) -> Result<Option<String>
     match vm.current_status().and_then(|it| text_of(&it.value, CREATING_DISKS)) {
         Some(text) if text.starts_with(CREATION_FAILED_PREFIX) => {
             let message = format!("VM {name} exists, but {text}. Host {host} keeps trying: fix that, or delete the VM");
-            Err(rejection(Code::FailedPrecondition, "DISK_NOT_CREATED", message))
+            Err(rejection(Reason::DiskNotCreated, message))
         }
         Some(text) => Ok(Some(text.to_owned())),
         None => Ok(Some(format!("waiting for host {host}"))),
@@ -227,7 +226,7 @@ mod tests {
         let check = |cluster: &Cluster, disk_name: &str, expected: Result<&str, &str>| {
             let found = source_disk(&cluster.view, vm_id(1), disk_name, None);
             let found = found.as_ref().map(|found| (found.disk.name.as_str(), found.host));
-            let found = found.map_err(|rejection| rejection.reason);
+            let found = found.map_err(|rejection| rejection.reason.as_str());
             assert_eq!(found, expected.map(|name| (name, host_id(2))), "{disk_name:?}");
         };
         check(&stopped(), "", Ok("root"));

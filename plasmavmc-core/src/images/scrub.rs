@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{DiskLocation, ImageDigest, PoolName, ShortName, VmSpec, Volume};
+use plasmavmc_types::{DiskLocation, ImageDigest, PoolName, Reason, ShortName, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 
-use crate::code::Code;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
 
@@ -138,7 +137,7 @@ pub fn extend_outcome(
     let extend = |text: &String| [std::slice::from_ref(text), findings].concat().join("; ");
     match outcome {
         Ok(text) | Err(Rejection { message: text, .. }) if is_damaged => {
-            Err(rejection(Code::FailedPrecondition, "DISK_DAMAGED", extend(&text)))
+            Err(rejection(Reason::DiskDamaged, extend(&text)))
         }
         Ok(text) => Ok(extend(&text)),
         Err(failure) => Err(Rejection {
@@ -210,12 +209,16 @@ mod tests {
 
     #[test]
     fn a_damaged_image_fails_the_scrub_of_its_vm() {
-        let failed = |reason, text: &str| Err(rejection(Code::FailedPrecondition, reason, text.to_owned()));
+        let failed = |reason, text: &str| Err(rejection(reason, text.to_owned()));
         for (outcome, is_damaged, expected) in [
             (Ok("a".to_owned()), false, Ok("a; b".to_owned())),
-            (Ok("a".to_owned()), true, failed("DISK_DAMAGED", "a; b")),
-            (failed("DISKS_FAIL", "a"), false, failed("DISKS_FAIL", "a; b")),
-            (failed("DISKS_FAIL", "a"), true, failed("DISK_DAMAGED", "a; b")),
+            (Ok("a".to_owned()), true, failed(Reason::DiskDamaged, "a; b")),
+            (failed(Reason::DisksFail, "a"), false, failed(Reason::DisksFail, "a; b")),
+            (
+                failed(Reason::DisksFail, "a"),
+                true,
+                failed(Reason::DiskDamaged, "a; b"),
+            ),
         ] {
             assert_eq!(extend_outcome(outcome, &["b".to_owned()], is_damaged), expected);
         }

@@ -19,10 +19,9 @@ use std::num::NonZeroU64;
 
 use plasmavmc_types::{
     AttemptId, DeviceBus, HostId, Migration, MigrationSide, Operation, OperationId, OperationKind, OperationState,
-    VmId, VmRecord, VmSpec,
+    Reason, VmId, VmRecord, VmSpec,
 };
 
-use crate::code::Code;
 use crate::devices;
 use crate::placement::{ClusterLoad, PlacementQuery, Scheduler};
 use crate::replicas::{ReplicaSet, record};
@@ -86,7 +85,7 @@ impl<'a> MigrationPlanner<'a> {
         let view = self.view;
         let refused = |why: String| {
             let message = format!("VM {} cannot be migrated: {why}", view.vm_name(request.vm));
-            rejection(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
+            rejection(Reason::NotMigratable, message)
         };
         let does_not_run = || refused("it is not running".to_owned());
         let vm = view.vms.get(&request.vm).ok_or_else(does_not_run)?;
@@ -297,7 +296,7 @@ pub fn check_spec_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejectio
         "VM {} is being migrated (operation {id}): wait for the migration to finish, or cancel it",
         has.name
     );
-    Err(rejection(Code::FailedPrecondition, "VM_MIGRATING", message).blocked_by(id))
+    Err(rejection(Reason::VmMigrating, message).blocked_by(id))
 }
 
 /// Adds the record to the transaction that creates its operation.
@@ -335,7 +334,7 @@ pub fn abort(
     let write = delete_record(vm, migration);
     let Some(operation) = operation else { return write };
     let message = format!("{} was not migrated: {why}", operation.value.task.subject());
-    let failed = OperationState::Failed(Code::FailedPrecondition.error("MIGRATION_FAILED", message));
+    let failed = OperationState::Failed(Reason::MigrationFailed.error(message));
     write.replace_operation(operation, operation.value.with_state(failed, "aborted", now_ms))
 }
 

@@ -6,11 +6,10 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    MacAddress, NetworkAddress, Nic, NicNetwork, PrivateNetwork, ShortName, ValidationError, Validator, VmId, VmRecord,
-    VmSpec,
+    MacAddress, NetworkAddress, Nic, NicNetwork, PrivateNetwork, Reason, ShortName, ValidationError, Validator, VmId,
+    VmRecord, VmSpec,
 };
 
-use crate::code::Code;
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle;
 use crate::vms::lifecycle::Rejection;
@@ -143,7 +142,7 @@ pub fn check_address_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejec
         "VM {name} is not stopped, and uses address {address} on network card {card} until its \
          next start: stop the VM first"
     );
-    Err(lifecycle::rejection(Code::FailedPrecondition, "VM_RUNNING", message))
+    Err(lifecycle::rejection(Reason::VmRunning, message))
 }
 
 fn check_address(

@@ -3,10 +3,11 @@
 //!
 //! Must never: decide who may ask for it. The API does that first.
 
-use plasmavmc_types::{DiskTask, Operation, OperationId, OperationKind, Task, VmId, VmName, VmRecord, WorkAction};
+use plasmavmc_types::{
+    DiskTask, Operation, OperationId, OperationKind, Reason, Task, VmId, VmName, VmRecord, WorkAction,
+};
 
 use super::cancel::cancel;
-use crate::code::Code;
 use crate::snapshots;
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::{ClusterView, HeartbeatAges, VmView};
@@ -75,7 +76,7 @@ impl VmAction {
         };
         if let Some(copy) = self.disrupted_copies(view).first().filter(|_| !self.force_delete) {
             let message = format!("VM {name} is being copied, cloned or backed up");
-            return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(copy.id));
+            return Err(rejection(Reason::OperationInProgress, message).blocked_by(copy.id));
         }
         if self.keep_disks || (self.kind == OperationKind::Delete && must_keep_disks(vm)) {
             check_not_restoring(vm)?;
@@ -111,7 +112,7 @@ impl VmAction {
         let found = view.vms.get(&self.vm).zip(view.vm_record(self.vm));
         found
             .map(|(vm, record)| (vm, &record.spec().name))
-            .ok_or_else(|| rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {} not found", self.vm)))
+            .ok_or_else(|| rejection(Reason::VmNotFound, format!("VM {} not found", self.vm)))
     }
 
     /// The operations that cannot go on after this action.

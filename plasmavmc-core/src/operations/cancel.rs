@@ -4,9 +4,8 @@
 //! Must never: leave a VM's desired power on after its start was cancelled, so that it starts later without the user's
 //! knowledge.
 
-use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, OperationState, Task, VmRecord};
+use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, OperationState, Reason, Task, VmRecord};
 
-use crate::code::Code;
 use crate::migration;
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -43,7 +42,7 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     };
     if let Some(why_not) = why_not {
         let message = format!("the {kind} of VM {name} {why_not}");
-        return Err(rejection(Code::FailedPrecondition, "NOT_CANCELLABLE", message).blocked_by(*id));
+        return Err(rejection(Reason::NotCancellable, message).blocked_by(*id));
     }
     let Some(vm) = vm.filter(|vm| kind.starts_vm() && !has_vm_started(vm)) else {
         return Ok(change);
@@ -54,7 +53,7 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
         return Ok(change);
     };
     let off = record.value.with_desired_power(DesiredPower::Off);
-    let off = off.map_err(|invalid| rejection(Code::Internal, "VM_RECORD", invalid.to_string()))?;
+    let off = off.map_err(|invalid| rejection(Reason::VmRecord, invalid.to_string()))?;
     Ok(change
         .expect(Key::VmRecord(off.id()), record.revision)
         .expect_unchanged(Key::Status(off.id()), vm.status.as_ref())

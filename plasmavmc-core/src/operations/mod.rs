@@ -18,19 +18,14 @@ pub mod shutdown;
 pub mod upgrade;
 pub mod workflow;
 
-use plasmavmc_types::{DiskTask, HostId, Operation, OperationError, OperationId, OperationState, Task};
+use plasmavmc_types::{DiskTask, HostId, Operation, OperationError, OperationId, OperationState, Reason, Task};
 
-use crate::code::Code;
 use crate::snapshots::VmDisks;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::{Rejection, default_timeout_ms, rejection};
 use crate::{backups, snapshots};
-
-/// The reasons of [`cancelled_error`] and [`host_lost_error`].
-pub const REASON_CANCELLED: &str = "OPERATION_CANCELLED";
-pub const REASON_HOST_LOST: &str = "HOST_LOST";
 
 const HOUR_MS: u64 = 3_600_000;
 /// How long after the deadline the controller leaves it to the host to end an operation.
@@ -40,14 +35,11 @@ const DEADLINE_GRACE_MS: u64 = 600_000;
 pub type OperationResult = Result<String, OperationError>;
 
 pub fn cancelled_error() -> OperationError {
-    Code::Aborted.error(REASON_CANCELLED, "the operation was cancelled")
+    Reason::OperationCancelled.error("the operation was cancelled")
 }
 
 pub fn host_lost_error() -> OperationError {
-    Code::Aborted.error(
-        REASON_HOST_LOST,
-        "the server stopped or lost contact during the operation: try again",
-    )
+    Reason::HostLost.error("the server stopped or lost contact during the operation: try again")
 }
 
 /// The deadline is the last resort. Steps that stall have much shorter timeouts of their own.
@@ -66,10 +58,7 @@ fn timeout_ms(task: &Task) -> u64 {
 fn deadline_error(operation: &Operation, now_ms: u64) -> Option<OperationError> {
     (1..=now_ms).contains(&operation.deadline_ms).then(|| {
         let hours = operation.deadline_ms.saturating_sub(operation.created_at_ms) / HOUR_MS;
-        Code::DeadlineExceeded.error(
-            "DEADLINE_EXCEEDED",
-            format!("the {} timed out after {hours} hours", operation.title()),
-        )
+        Reason::DeadlineExceeded.error(format!("the {} timed out after {hours} hours", operation.title()))
     })
 }
 
@@ -89,7 +78,7 @@ pub fn admit_operation(
         } => {
             if let Some((other, _)) = snapshots::disk_jobs(view, *vm).next() {
                 let message = format!("VM {name} is already being created (operation {})", other.id);
-                return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message));
+                return Err(rejection(Reason::OperationInProgress, message));
             }
             (Transaction::new(), host)
         }
@@ -116,7 +105,7 @@ pub fn admit_operation(
             "this operation requires host {}, which is unreachable",
             view.host_name(host)
         );
-        return Err(rejection(Code::FailedPrecondition, "HOST_AWAY", message));
+        return Err(rejection(Reason::HostAway, message));
     }
     let timeout_ms = timeout_ms(&task);
     Ok(write.create(Operation {
@@ -196,7 +185,7 @@ pub fn abort_reason(operation: &Operation, now_ms: u64) -> Option<OperationError
 /// Ends the work of a user who was removed or lost the role. A pull continues, because others may have joined it.
 pub fn revocation_error(view: &ClusterView, operation: &Operation, now_ms: u64) -> Option<OperationError> {
     let refusal = workflow::requester_permissions(view, operation.requester.as_ref(), now_ms).err()?;
-    (!matches!(operation.task, Task::PullImage { .. })).then(|| refusal.code.error(refusal.reason, refusal.message))
+    (!matches!(operation.task, Task::PullImage { .. })).then(|| refusal.into())
 }
 
 /// Returns the comparison that every commit on behalf of an operation includes.
@@ -221,7 +210,7 @@ pub(crate) fn orphan_error(view: &ClusterView, operation: &Operation, now_ms: u6
                 "host {} went offline during the operation: try again",
                 view.host_name(host)
             );
-            Some(Code::Aborted.error(REASON_HOST_LOST, message))
+            Some(Reason::HostLost.error(message))
         }
         _ => deadline_error(operation, now_ms.saturating_sub(DEADLINE_GRACE_MS)),
     }
@@ -248,8 +237,8 @@ pub fn finish_operation(
             _,
         ) => snapshots::disk_move::end_operation(view, *vm, operation.id).unwrap_or_default(),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
-        (task, Err(error)) if error.reason != REASON_HOST_LOST => {
-            backups::record_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)
+        (task, Err(error)) if !error.is(Reason::HostLost) => {
+            backups::record_failure(view, task, &error.message, error.is(Reason::RepositoryDamaged), now_ms)
         }
         _ => Transaction::new(),
     };
@@ -259,7 +248,7 @@ pub fn finish_operation(
 fn final_state(outcome: &OperationResult) -> OperationState {
     match outcome {
         Ok(_) => OperationState::Done,
-        Err(error) if error.reason == REASON_CANCELLED => OperationState::Cancelled,
+        Err(error) if error.is(Reason::OperationCancelled) => OperationState::Cancelled,
         Err(error) => OperationState::Failed(error.clone()),
     }
 }

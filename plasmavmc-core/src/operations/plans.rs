@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 
 use plasmavmc_types::{
-    GuestPatch, HostId, ObservedState, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, ShortName, VmId,
-    VmName, VmRecord, WorkAction, Workflow, WorkflowKind,
+    GuestPatch, HostId, ObservedState, OperationKind, PatchProgress, ReadinessProbe, Reason, RebootPolicy, ShortName,
+    VmId, VmName, VmRecord, WorkAction, Workflow, WorkflowKind,
 };
 
 use super::workflow::{WorkflowBuilder, end_item};
-use crate::code::Code;
 use crate::images::source_disk;
 use crate::migration::balance;
 use crate::snapshots;
@@ -171,7 +170,7 @@ pub fn clone_workflow(
     let mut temporary = None;
     if snapshot.is_none() && !visible::is_off(&view.vms[&vm]) && spec.writable_disks().next().is_some() {
         let name = ShortName::new(format!("clone-{:.8}", snapshots::tag(items.new_id())))
-            .map_err(|invalid| rejection(Code::Internal, "SNAPSHOT_NAME", invalid.to_string()))?;
+            .map_err(|invalid| rejection(Reason::SnapshotName, invalid.to_string()))?;
         snapshots::VmDisks::for_vm(view, vm)?.admit_clone(&name)?;
         snapshot = Some(name.clone());
         temporary = Some(

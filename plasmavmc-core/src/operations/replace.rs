@@ -13,12 +13,12 @@
 //! because its job has failed; start it after a user has stopped it.
 
 use plasmavmc_types::{
-    Decision, DiskTask, HostId, LiveRestore, OperationError, OperationId, OperationKind, Snapshot, VmId, VmState,
+    Code, Decision, DiskTask, HostId, LiveRestore, OperationError, OperationId, OperationKind, Reason, Snapshot, VmId,
+    VmState,
 };
 
 use super::action::VmAction;
 use super::{commit_precondition, operation_result};
-use crate::code::Code;
 use crate::snapshots::{self, VmDisks};
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -215,7 +215,7 @@ pub fn pending_rename(view: &ClusterView, vm: VmId, host: HostId) -> Option<Oper
 /// Why the disks of a VM that is not off, or not here, are not replaced.
 pub fn in_transition() -> Rejection {
     let message = "the VM is starting, stopping or migrating: try again in a moment";
-    rejection(Code::Aborted, "DISKS_BUSY", message.to_owned())
+    rejection(Reason::DisksBusy, message.to_owned())
 }
 
 /// Deletes the VM of a dead host, which a restored one replaces. Reading a backup may have taken hours, so the host may
@@ -232,7 +232,7 @@ pub fn delete_predecessor(
         if view.open_session_epoch(host).is_some() {
             let host = view.host_name(host);
             let message = format!("host {host} came back online during the restore, so its VM was left unchanged");
-            return Err(rejection(Code::FailedPrecondition, "HOST_ALIVE", message));
+            return Err(rejection(Reason::HostAlive, message));
         }
         is_away = is_away.expect(Key::Session(host), view.revision_of(&Key::Session(host)));
     }

@@ -58,7 +58,7 @@ fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
             let name = format!("{} {}", item.action.verb(), item.subject);
             operation.cancel_requested |= cancels && name == trouble;
             let outcome = if name == trouble && !cancels {
-                Err(Code::Internal.error("TEST", "broken"))
+                Err(Reason::Internal.error("broken"))
             } else {
                 Ok(String::new())
             };

@@ -7,13 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use plasmavmc_types::{
-    ImageName, Operation, OperationError, OperationId, OperationKind, OperationState, Requester, Role, Task, UserName,
-    VmId, VmState, WorkAction, WorkItem, Workflow, WorkflowKind,
+    Code, ImageName, Operation, OperationError, OperationId, OperationKind, OperationState, Reason, Requester, Role,
+    Task, UserName, VmId, VmState, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 
 use super::{OperationResult, abort_reason, cancel, cancelled_error, final_state};
 use crate::access::scope::Scope;
-use crate::code::Code;
 use crate::failover::protection::would_fail_over;
 use crate::stored::{DroppedImage, Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
@@ -80,7 +79,7 @@ pub fn check_admission(
     if open().filter(|(it, _)| it.requester.as_ref() == requester).count() >= MAX_OPEN_PER_REQUESTER {
         let message =
             format!("you have {MAX_OPEN_PER_REQUESTER} operations in progress: wait for some, or cancel them");
-        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
+        return Err(rejection(Reason::TooManyOperations, message));
     }
     // JSON may escape every byte of a result.
     let bytes = serde_json::to_vec(workflow).unwrap_or_default().len() + workflow.items.len() * 2 * MAX_RESULT_BYTES;
@@ -90,7 +89,7 @@ pub fn check_admission(
             workflow.kind.as_str(),
             workflow.subject
         );
-        return Err(rejection(Code::ResourceExhausted, "TOO_LARGE", message));
+        return Err(rejection(Reason::TooLarge, message).with_code(Code::ResourceExhausted));
     }
     // The copies of a clone count against no quota until its VMs exist.
     let is_limited = requester_permissions(view, requester, 0).is_ok_and(|(_, scope)| scope.is_limited());
@@ -105,7 +104,7 @@ pub fn check_admission(
         other.task.verb(),
         other.id
     );
-    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id))
+    Err(rejection(Reason::OperationInProgress, message).blocked_by(other.id))
 }
 
 fn conflicts(one: &Workflow, other: &Workflow) -> bool {
@@ -168,7 +167,7 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
             {
                 error.message = format!("{error}; the cleanup also {cleanup}");
             }
-            if error.reason == "GUEST_DID_NOT_POWER_OFF" && items.iter().any(|item| item.is_cleanup) {
+            if error.is(Reason::GuestDidNotPowerOff) && items.iter().any(|item| item.is_cleanup) {
                 error.message += ". If it powers off within a day, it is started again on its old host";
             }
             WorkflowDecision::End(Err(error))
@@ -187,7 +186,7 @@ fn stops_several_vms(workflow: &Workflow) -> bool {
 
 fn has_dead_host(item: &WorkItem) -> bool {
     matches!(&item.state, OperationState::Failed(error)
-        if matches!(error.reason.as_str(), "VM_UNKNOWN" | "HOST_DID_NOT_ANSWER"))
+        if error.is(Reason::VmUnknown) || error.is(Reason::HostDidNotAnswer))
 }
 
 fn dead_hosts_error(items: &[WorkItem]) -> Option<OperationError> {
@@ -228,7 +227,7 @@ pub fn passed_over_result(
                 "host {} of VM {} is offline: try again when it is back",
                 shown.host_name, item.subject
             );
-            Some(Err(Code::FailedPrecondition.error("VM_UNKNOWN", message)))
+            Some(Err(Reason::VmUnknown.error(message)))
         }
         // A stop still has to keep it from starting.
         VmState::Pending | VmState::Stopped | VmState::Failed if !matches!(kind, OperationKind::Stop { .. }) => {
@@ -265,11 +264,12 @@ pub fn end_item(item: &mut WorkItem, outcome: &OperationResult) {
 
 /// Whether an item is repeated after this error, because only the cluster was briefly unavailable.
 pub fn is_transient_error(error: &OperationError) -> bool {
-    match error.reason.as_str() {
-        "NO_QUORUM" | "STORE_UNAVAILABLE" | "STORE_TIMEOUT" | "OUTCOME_UNKNOWN" | "OVERLOADED" | "BEHIND"
-        | "CONTENDED" => true,
-        "STARTING" | "STOPPING" | "HOST_AWAY" | super::REASON_HOST_LOST => true,
-        reason => reason == "ELSEWHERE" && error.code == Code::Unavailable.grpc_number(),
+    match error.known_reason() {
+        Some(Reason::NoQuorum | Reason::StoreUnavailable | Reason::StoreTimeout | Reason::OutcomeUnknown) => true,
+        Some(Reason::Overloaded | Reason::Behind | Reason::Contended) => true,
+        Some(Reason::Starting | Reason::Stopping | Reason::HostAway | Reason::HostLost) => true,
+        Some(Reason::Elsewhere) => error.code == Code::Unavailable.grpc_number(),
+        _ => false,
     }
 }
 
@@ -290,17 +290,16 @@ pub fn requester_permissions(
         Some(user) if !user.is_expired(now_ms) && user.role >= requester.role => {
             Ok((requester.role, Scope::for_user(&name, user)))
         }
-        _ => Err(rejection(
-            Code::PermissionDenied,
-            "USER_CHANGED",
-            "the user who requested this operation no longer has permission for it".to_owned(),
-        )),
+        _ => {
+            let message = "the user who requested this operation no longer has permission for it".to_owned();
+            Err(rejection(Reason::UserChanged, message).with_code(Code::PermissionDenied))
+        }
     }
 }
 
 /// Whether a cleanup is repeated after this error: its VM is still busy with the step that has failed.
 pub fn should_retry_cleanup(error: &OperationError) -> bool {
-    matches!(error.reason.as_str(), "VM_STOPPING" | "OPERATION_IN_PROGRESS")
+    error.is(Reason::VmStopping) || error.is(Reason::OperationInProgress)
 }
 
 /// Whether somebody else has stopped a VM since the workflow began. Its cleanup then leaves the VM off.
@@ -384,7 +383,7 @@ pub fn check_not_planned(scope: &Scope, view: &ClusterView, reference: &str) -> 
         return Ok(());
     };
     let message = format!("VM {name} is still being created (operation {})", by.id);
-    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(by.id))
+    Err(rejection(Reason::OperationInProgress, message).blocked_by(by.id))
 }
 
 /// Refuses to change the settings of a VM until its clones exist, because each of them reads these.
@@ -400,7 +399,7 @@ pub fn check_not_being_cloned(view: &ClusterView, vm: VmId) -> Result<(), Reject
         view.vm_name(vm),
         by.id
     );
-    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(by.id))
+    Err(rejection(Reason::OperationInProgress, message).blocked_by(by.id))
 }
 
 /// Prepares a workflow for its end, and deletes its temporary images.

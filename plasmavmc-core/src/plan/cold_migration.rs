@@ -1,11 +1,10 @@
 //! Cold migration: moves a stopped VM to another host at a client's request. Uses the same relocation and checks as a
 //! drain.
 
-use plasmavmc_types::{OperationKind, OperationState, VmRecord, VmState};
+use plasmavmc_types::{OperationKind, OperationState, Reason, VmRecord, VmState};
 
 use super::place::HostSearchResult;
 use super::{ControlActionKind, ControlPlanner, should_run, undeleted_record};
-use crate::code::Code;
 use crate::migration::{MigrationRequest, destination, disk_requirements_hint, has_replica, needs_disk_replica};
 use crate::operations::plans::ColdMigrationSteps;
 use crate::transaction::Transaction;
@@ -32,7 +31,7 @@ pub fn migrate_cold(
     let id = request.vm;
     let cannot = |why: &str| {
         let message = format!("VM {} cannot be moved: {why}", view.vm_name(id));
-        rejection(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
+        rejection(Reason::NotMigratable, message)
     };
 
     let mut planner = ControlPlanner::new(view, heartbeat_ages, now_ms);

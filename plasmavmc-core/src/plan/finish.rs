@@ -4,12 +4,13 @@
 //! operations that were cancelled before they began, that were completed while their host could not write, or that are
 //! past their deadline.
 
-use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, OperationState, VmRecord, VmStatus};
+use plasmavmc_types::{
+    DesiredPower, ObservedState, Operation, OperationKind, OperationState, Reason, VmRecord, VmStatus,
+};
 
 use super::failover::may_be_reassigned;
 use super::purge::{deleted_vm_outcome, is_terminated};
 use super::{ControlActionKind, ControlPlanner};
-use crate::code::Code;
 use crate::operations;
 use crate::operations::cancel::cancelled_step_text;
 use crate::transaction::Transaction;
@@ -98,7 +99,7 @@ impl<'a> ControlPlanner<'a> {
         match &status.state {
             ObservedState::Failed { reason } if is_current_generation(status, record) => {
                 let message = failure_message(reason, &record.spec().name);
-                let error = Code::FailedPrecondition.error("VM_FAILED", message);
+                let error = Reason::VmFailed.error(message);
                 Some((OperationState::Failed(error), "the VM failed to start".to_owned()))
             }
             ObservedState::Running | ObservedState::Paused { .. } => self
@@ -127,24 +128,24 @@ impl<'a> ControlPlanner<'a> {
         }
         let (reason, what_follows) = match operation.lifecycle_kind() {
             Some(kind) if kind.starts_vm() && vm.placement.is_none() => (
-                "NO_HOST_FITS",
+                Reason::NoHostFits,
                 "the VM will still start as soon as a suitable host is available; stop or delete it to prevent that",
             ),
             Some(kind) if kind.starts_vm() => (
-                "NOT_STARTED",
+                Reason::NotStarted,
                 "the desired state remains running, so the VM starts as soon as it can",
             ),
             Some(OperationKind::Delete) => (
-                "NOT_CONFIRMED",
+                Reason::NotConfirmed,
                 "the deletion will complete as soon as the host confirms that the VM is stopped \
                  and its disks are deleted",
             ),
             _ => (
-                "HOST_DID_NOT_ANSWER",
+                Reason::HostDidNotAnswer,
                 "check the VM and its host; the action might still complete",
             ),
         };
-        let error = Code::DeadlineExceeded.error(reason, format!("{message}; {what_follows}"));
+        let error = reason.error(format!("{message}; {what_follows}"));
         (OperationState::Failed(error), "timed out".to_owned())
     }
 }

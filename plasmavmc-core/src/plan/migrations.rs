@@ -2,12 +2,11 @@
 //! them is gone.
 
 use plasmavmc_types::{
-    Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, Requester, Role,
-    VmId,
+    Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, Reason, Requester,
+    Role, VmId,
 };
 
 use super::{ControlAction, ControlActionKind, ControlPlanner, should_run};
-use crate::code::Code;
 use crate::migration::balance::{HOUR_MS, vms_in_backoff};
 use crate::migration::drain::parallelism;
 use crate::migration::{MigrationPlanner, PlannedMigration, abort, sends_disks};
@@ -175,7 +174,7 @@ impl ControlPlanner<'_> {
         }
         let message = "the VM lost its memory state on the destination host after the switchover: this is \
              handled as a crash, and the VM is restarted";
-        let error = Code::Aborted.error("LOST_ON_ARRIVAL", message);
+        let error = Reason::LostOnArrival.error(message);
         Some((OperationState::Failed(error), "failed to resume".to_owned()))
     }
 }

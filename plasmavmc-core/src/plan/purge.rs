@@ -1,10 +1,9 @@
 //! Removes deleted VMs from the store once nothing of them can run.
 
-use plasmavmc_types::{Operation, OperationKind, OperationState, VmId};
+use plasmavmc_types::{Code, Operation, OperationKind, OperationState, Reason, VmId};
 
 use super::kept_disks::{reattach_hint, remaining_files_message};
 use super::{ControlActionKind, ControlPlanner};
-use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
@@ -82,7 +81,8 @@ pub(super) fn deleted_vm_outcome(operation: &Stored<Operation>) -> (OperationSta
     match operation.value.lifecycle_kind() {
         Some(OperationKind::Delete) => (OperationState::Done, "deleted".to_owned()),
         _ => {
-            let error = Code::Aborted.error("VM_DELETED", "the VM was deleted during the operation");
+            let message = "the VM was deleted during the operation";
+            let error = Reason::VmDeleted.error(message).with_code(Code::Aborted);
             (OperationState::Failed(error), "the VM was deleted".to_owned())
         }
     }

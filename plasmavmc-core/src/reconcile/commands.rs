@@ -8,14 +8,13 @@
 //! repeats pauses and resumes, and reports an unknown outcome for the rest.
 
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, Condition, DesiredPower, Operation, OperationError, OperationKind, OperationState,
-    VmState,
+    AgentHealth, AgentPolicy, Code, Condition, DesiredPower, Operation, OperationError, OperationKind, OperationState,
+    Reason, VmState,
 };
 
 use super::context::PlacedVm;
 use super::input::{MachineActivity, MachinePhase, ObservedMachine};
 use super::{AgentCheck, CommandRequest, HostAction, LifecycleCommand, WriteKind, disk_space};
-use crate::code::Code;
 use crate::transaction::Transaction;
 use crate::view::Stored;
 use crate::vms::conditions;
@@ -38,7 +37,7 @@ pub(super) fn next_operation_update(placed: &PlacedVm<'_>) -> Option<HostAction>
     match operation.value.state {
         OperationState::Pending => begin_command(placed, operation),
         OperationState::Running if !placed.is_claimed_here(operation) => {
-            let error = Code::Aborted.error("HOST_CHANGED", "the VM was moved to another host during the operation");
+            let error = Reason::HostChanged.error("the VM was moved to another host during the operation");
             Some(fail_command(placed, operation, error))
         }
         OperationState::Running => advance_command(placed, operation),
@@ -104,8 +103,7 @@ fn next_command<'a>(placed: &PlacedVm<'a>) -> Option<&'a Stored<Operation>> {
 fn begin_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let kind = operation.value.lifecycle_kind()?;
     if placed.now_ms() >= operation.value.deadline_ms {
-        let error =
-            Code::DeadlineExceeded.error("QUEUE_TIMEOUT", format!("the {kind} timed out while queued; try again"));
+        let error = Reason::QueueTimeout.error(format!("the {kind} timed out while queued; try again"));
         return Some(fail_command(placed, operation, error));
     }
     let is_forced_stop = kind == OperationKind::Stop { force: true };
@@ -124,15 +122,11 @@ fn begin_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option
         AdmissionVerdict::Refused(reason, what_to_do) => {
             let name = &placed.record.value.spec().name;
             let message = format!("VM {name} is {state}: {what_to_do}");
-            Some(fail_command(
-                placed,
-                operation,
-                Code::FailedPrecondition.error(reason, message),
-            ))
+            Some(fail_command(placed, operation, reason.error(message)))
         }
         _ if kind == OperationKind::Resume && disk_space::pool_shortage(placed).is_some() => {
             let message = format!("{}: free up space first", disk_space::pool_shortage(placed)?);
-            let error = Code::FailedPrecondition.error("NO_SPACE", message);
+            let error = Reason::NoSpace.error(message).with_code(Code::FailedPrecondition);
             Some(fail_command(placed, operation, error))
         }
         // It will be thawed or killed soon.
@@ -209,7 +203,7 @@ fn advance_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
         OperationKind::Reboot => advance_restart(placed, operation, conditions::REBOOTING),
         _ if is_done => Some(finish_command(placed, operation, "done")),
         _ if placed.live_machine().is_none() => {
-            let error = Code::Aborted.error("VM_STOPPED", "the VM stopped during the operation");
+            let error = Reason::VmStopped.error("the VM stopped during the operation");
             Some(fail_command(placed, operation, error))
         }
         OperationKind::Pause if is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
@@ -237,11 +231,7 @@ fn is_stalled_on_replica(placed: &PlacedVm<'_>) -> bool {
 
 fn refuse_pause(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> HostAction {
     let message = "cannot pause the VM while it is waiting for a replicated disk: try again when it is running";
-    fail_command(
-        placed,
-        operation,
-        Code::FailedPrecondition.error("NOT_POSSIBLE_NOW", message),
-    )
+    fail_command(placed, operation, Reason::NotPossibleNow.error(message))
 }
 
 fn finish_if_stopped(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
@@ -255,7 +245,7 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
     let status = &placed.status()?.value;
     let id = operation.value.id;
     if placed.record.value.power() == DesiredPower::Off {
-        let error = Code::Aborted.error("SUPERSEDED", "the VM was stopped during the operation");
+        let error = Reason::Superseded.error("the VM was stopped during the operation");
         return Some(fail_command(placed, operation, error));
     }
     if conditions::has(status, name) {
@@ -272,15 +262,11 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
         VmState::Stopped if placed.context.snapshot.shutdown_deadline_ms.is_some() => {
             let message = "its host is shutting down; the desired state remains running, and the VM will \
                  start on the host where it is placed next";
-            return Some(fail_command(
-                placed,
-                operation,
-                Code::Aborted.error("HOST_SHUTTING_DOWN", message),
-            ));
+            return Some(fail_command(placed, operation, Reason::HostShuttingDown.error(message)));
         }
         _ => return None,
     };
-    let error = Code::FailedPrecondition.error("VM_FAILED", reason);
+    let error = Reason::VmFailed.error(reason);
     Some(fail_command(placed, operation, error))
 }
 
@@ -412,23 +398,23 @@ fn timeout_error(placed: &PlacedVm<'_>, kind: OperationKind) -> OperationError {
     let runs = placed.local_state() == VmState::Running;
     let (reason, message) = match kind {
         OperationKind::Stop { force: false } => (
-            "GUEST_DID_NOT_POWER_OFF",
+            Reason::GuestDidNotPowerOff,
             "the guest did not power off in time and might still be shutting down. Check its console, or use force",
         ),
         OperationKind::Restart { .. } | OperationKind::Reboot if runs => (
-            "AGENT_UNRESPONSIVE",
+            Reason::AgentUnresponsive,
             "the VM is running, but its guest agent did not respond in time: check its console",
         ),
         OperationKind::Restart { .. } => (
-            "NOT_RESTARTED",
+            Reason::NotRestarted,
             "timed out waiting for the VM to start again; the desired state remains running",
         ),
-        _ => ("NOT_DONE", "the operation timed out; check the VM, then try again"),
+        _ => (Reason::NotDone, "the operation timed out; check the VM, then try again"),
     };
-    Code::DeadlineExceeded.error(reason, message)
+    reason.error(message).with_code(Code::DeadlineExceeded)
 }
 
 fn unknown_outcome_error(kind: OperationKind) -> OperationError {
     let message = format!("the server was restarted during the {kind}; the outcome is unknown: check the VM");
-    Code::Aborted.error("SERVER_RESTARTED", message)
+    Reason::ServerRestarted.error(message)
 }

@@ -1,14 +1,13 @@
 //! Records how an attempt ended, and what follows from it.
 
 use plasmavmc_types::{
-    AgentHealth, DesiredPower, ObservedState, Operation, OperationKind, OperationState, QemuExit, ReportedGuestInfo,
-    VmStatus, VmStatusFields,
+    AgentHealth, DesiredPower, ObservedState, Operation, OperationKind, OperationState, QemuExit, Reason,
+    ReportedGuestInfo, VmStatus, VmStatusFields,
 };
 
 use super::context::PlacedVm;
 use super::report::advance_start_operations;
 use super::{HostAction, WriteKind, disk_space, hang, kill};
-use crate::code::Code;
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
@@ -132,7 +131,7 @@ fn record_failure(
         fields.generation = generation;
     })?;
     let message = failure_message(&reason, &placed.record.value.spec().name);
-    let error = Code::FailedPrecondition.error("VM_FAILED", message);
+    let error = Reason::VmFailed.error(message);
     let state = OperationState::Failed(error);
     let change = advance_start_operations(placed, placed.transaction(), state, "the VM failed to start");
     Some(placed.report_status(change, next))

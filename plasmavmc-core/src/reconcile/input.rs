@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plasmavmc_types::{
-    AgentHealth, AttemptId, Condition, Epoch, FirmwarePart, Generation, HostId, HostMode, Operation, OperationError,
-    OperationId, OperationKind, OperationState, PauseCause, QemuExit, QemuProcess, QemuRunState, ReadyCondition,
-    ReportedGuestInfo, ShortName, VmId, VmSpec, Volume,
+    AgentHealth, AttemptId, Code, Condition, Epoch, FirmwarePart, Generation, HostId, HostMode, Operation,
+    OperationError, OperationId, OperationKind, OperationState, PauseCause, QemuExit, QemuProcess, QemuRunState,
+    ReadyCondition, ReportedGuestInfo, ShortName, VmId, VmSpec, Volume,
 };
 
-use crate::code::Code;
 use crate::disk_space::VmSpaceStatus;
 use crate::failover::ha;
 use crate::failover::ha::LeaseDecision;

@@ -5,11 +5,10 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    BootId, Disk, HostId, PoolName, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, VmId, VmSpec, Volume,
+    BootId, Disk, HostId, PoolName, Reason, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, VmId, VmSpec, Volume,
 };
 
 use super::ReplicaSet;
-use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
@@ -273,7 +272,7 @@ pub fn check_no_leftover_replica(view: &ClusterView, vm: VmId, new: &VmSpec) -> 
          when this host is back",
         old.name
     );
-    Err(rejection(Code::Aborted, "DISKS_BUSY", message))
+    Err(rejection(Reason::DisksBusy, message))
 }
 
 /// A replica can follow if disks are removed, or empty ones are added.

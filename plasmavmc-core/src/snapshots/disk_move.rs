@@ -8,16 +8,16 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Disk, DiskLocation, DiskMove, DiskMovePhase, DiskTask, HaPolicy, HostId, OperationId, PoolName, ShortName, VmId,
-    VmSpec,
+    Disk, DiskLocation, DiskMove, DiskMovePhase, DiskTask, HaPolicy, HostId, OperationId, PoolName, Reason, ShortName,
+    VmId, VmSpec,
 };
 
-use super::{VmDisks, disk_jobs, failed_precondition, restore_points};
+use super::{VmDisks, disk_jobs, restore_points};
 use crate::failover::ha;
 use crate::replicas::ReplicaSet;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
-use crate::vms::lifecycle::Rejection;
+use crate::vms::lifecycle::{Rejection, rejection};
 
 pub const FIRMWARE_IS_OPEN: &str =
     "its UEFI variables or TPM state are stored beside them, and can be moved only while the VM is stopped";
@@ -79,8 +79,8 @@ pub(crate) fn end_operation(view: &ClusterView, vm: VmId, job: OperationId) -> O
 
 impl VmDisks<'_> {
     pub fn cannot_move(&self, why: impl std::fmt::Display) -> Rejection {
-        failed_precondition(
-            "NOT_MOVABLE",
+        rejection(
+            Reason::NotMovable,
             format!(
                 "the disks of VM {} cannot be moved: {why}",
                 self.record.value.spec().name

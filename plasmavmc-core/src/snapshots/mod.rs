@@ -16,10 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     DesiredPower, Disk, DiskFormat, DiskTask, GuestOs, HostId, LiveRestore, ObservedState, Operation, OperationId,
-    ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord, VmSpec,
+    Reason, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord, VmSpec,
 };
 
-use crate::code::Code;
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
 use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
@@ -158,10 +157,6 @@ pub fn is_first_online_host(view: &ClusterView, host: HostId) -> bool {
     view.hosts.keys().find(|host| view.open_session_epoch(**host).is_some()) == Some(&host)
 }
 
-fn failed_precondition(reason: &'static str, message: String) -> Rejection {
-    rejection(Code::FailedPrecondition, reason, message)
-}
-
 /// A VM whose disks exist, on a host that has all their data.
 #[derive(Debug, Clone, Copy)]
 pub struct VmDisks<'a> {
@@ -175,7 +170,7 @@ impl<'a> VmDisks<'a> {
     pub fn for_vm(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
         let known = view.vms.get(&id);
         let Some((vm, record)) = known.and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
-            return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {id} not found")));
+            return Err(rejection(Reason::VmNotFound, format!("VM {id} not found")));
         };
         check_not_deleted(&record.value, &[])?;
         let name = &record.value.spec().name;
@@ -187,7 +182,7 @@ impl<'a> VmDisks<'a> {
         });
         let found = found.filter(|found| !found.disks().is_empty()).ok_or_else(|| {
             let message = format!("VM {name} has no pool volume of its own. Disks are created at the first start");
-            failed_precondition("NO_DISKS", message)
+            rejection(Reason::NoDisks, message)
         })?;
         let is_behind = |known: ReplicaSet<'_>| {
             known
@@ -196,7 +191,7 @@ impl<'a> VmDisks<'a> {
         };
         if ReplicaSet::for_vm(view, id).is_some_and(is_behind) {
             let message = format!("the host of VM {name} has no in-sync replica: check the state of its replicas");
-            return Err(failed_precondition("DISKS_ELSEWHERE", message).with_detail("vm", name));
+            return Err(rejection(Reason::DisksElsewhere, message).with_detail("vm", name));
         }
         Ok(found)
     }
@@ -254,7 +249,7 @@ impl<'a> VmDisks<'a> {
             return Ok(());
         };
         let message = format!("VM {} is busy: {why}. Try again later", self.record.value.spec().name);
-        Err(rejection(Code::Aborted, "DISKS_BUSY", message))
+        Err(rejection(Reason::DisksBusy, message))
     }
 
     /// Checks that a job may begin.
@@ -270,7 +265,7 @@ impl<'a> VmDisks<'a> {
                 other.task.verb(),
                 other.id
             );
-            return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id));
+            return Err(rejection(Reason::OperationInProgress, message).blocked_by(other.id));
         }
         let only_reads = matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export);
         if !only_reads || disk_move::is_copying_content(self.view, self.vm) {
@@ -283,7 +278,7 @@ impl<'a> VmDisks<'a> {
                  VM to convert its disks",
                 disk.name
             );
-            return Err(failed_precondition("DISK_IS_RAW", message).with_detail("vm", name));
+            return Err(rejection(Reason::DiskIsRaw, message).with_detail("vm", name));
         }
         let snapshots = restore_points(self.view, self.id()).snapshots;
         match work {
@@ -291,21 +286,21 @@ impl<'a> VmDisks<'a> {
                 if is_held_at_start(self.vm) =>
             {
                 let message = format!("VM {name} was started paused and has not booted yet: resume or stop it first");
-                Err(failed_precondition("VM_PAUSED", message).with_detail("vm", name))
+                Err(rejection(Reason::VmPaused, message).with_detail("vm", name))
             }
             DiskTask::Snapshot { snapshot, .. } if snapshots.iter().any(|other| other.name == *snapshot) => {
                 let message = format!("snapshot {snapshot} of VM {name} already exists: choose another name");
-                Err(failed_precondition("SNAPSHOT_EXISTS", message))
+                Err(rejection(Reason::SnapshotExists, message))
             }
             DiskTask::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::SNAPSHOT_NAME => {
                 let message = format!(
                     "the name {snapshot} is reserved for disks replaced by a restore or revert: choose another name"
                 );
-                Err(failed_precondition("SNAPSHOT_EXISTS", message))
+                Err(rejection(Reason::SnapshotExists, message))
             }
             DiskTask::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
                 let message = format!("VM {name} has reached the limit of {MAX_SNAPSHOTS} snapshots: delete one");
-                Err(failed_precondition("TOO_MANY_SNAPSHOTS", message))
+                Err(rejection(Reason::TooManySnapshots, message))
             }
             DiskTask::Revert { snapshot } => match replaced_disks(self.view, self.id(), snapshot) {
                 Some(replaced) => self.check_has_replaced(&replaced),
@@ -313,11 +308,11 @@ impl<'a> VmDisks<'a> {
             },
             DiskTask::Scrub if !scrub::has_layers(self.view, self.record.value.spec()) => {
                 let message = format!("the disks of VM {name} are in Ceph, which scrubs them itself");
-                Err(failed_precondition("POOL_SCRUBS_ITSELF", message))
+                Err(rejection(Reason::PoolScrubsItself, message))
             }
             DiskTask::Scrub if self.record.value.spec().is_replicated() && self.vm.replicas.is_none() => {
                 let message = format!("VM {name} has no replica yet: scrub it when its replicas are in sync");
-                Err(failed_precondition("SCRUB_INCOMPLETE", message))
+                Err(rejection(Reason::ScrubIncomplete, message))
             }
             _ => Ok(()),
         }
@@ -336,7 +331,7 @@ impl<'a> VmDisks<'a> {
         };
         let name = &spec.name;
         let message = format!("the disks that VM {name} had before its last revert or restore {place}");
-        Err(failed_precondition("DISKS_ELSEWHERE", message).with_detail("vm", name))
+        Err(rejection(Reason::DisksElsewhere, message).with_detail("vm", name))
     }
 
     /// Checks that a temporary snapshot with this name can be taken now, and would have all disks that a clone needs.
@@ -352,12 +347,12 @@ impl<'a> VmDisks<'a> {
                 "disk {} of VM {name} has not been created yet: try again in a moment, or restart the VM",
                 disk.name
             );
-            return Err(failed_precondition("DISK_NOT_CREATED", message).with_detail("vm", name));
+            return Err(rejection(Reason::DiskNotCreated, message).with_detail("vm", name));
         }
         if self.view.open_session_epoch(self.host).is_none() {
             let host = self.view.host_name(self.host);
             let message = format!("host {host} of VM {name} is offline: start the host, or wait for the failover");
-            return Err(failed_precondition("DISKS_ELSEWHERE", message).with_detail("vm", name));
+            return Err(rejection(Reason::DisksElsewhere, message).with_detail("vm", name));
         }
         Ok(())
     }
@@ -563,7 +558,7 @@ pub fn check_keeps_undo(view: &ClusterView, vm: VmId, work: &DiskTask) -> Result
         "this would permanently delete snapshot {undo}: the disks that VM {name} had before its last revert or \
          restore. Confirm that, or delete the snapshot first"
     );
-    Err(failed_precondition("UNDO_EXISTS", message).with_detail("vm", name))
+    Err(rejection(Reason::UndoExists, message).with_detail("vm", name))
 }
 
 /// Releases the expired replaced disks of one VM on this host.
@@ -605,7 +600,7 @@ pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Sn
     snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("snapshot {name} of VM {vm} not found");
-        rejection(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with_detail("vm", vm)
+        rejection(Reason::SnapshotNotFound, message).with_detail("vm", vm)
     })
 }
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{DiskFormat, DiskTask, HostId, OperationId, ScrubReport, ShortName, VmId, VmSpec};
+use plasmavmc_types::{DiskFormat, DiskTask, HostId, OperationId, Reason, ScrubReport, ShortName, VmId, VmSpec};
 
 use super::{disk_jobs, edit_restore_points};
 use crate::problem::{BySubject, Problem};
 use crate::replicas::{ReplicaSet, damage};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::Rejection;
+use crate::vms::lifecycle::{Rejection, rejection};
 
 pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -204,7 +204,7 @@ fn hosts_with_disks(view: &ClusterView, vm: VmId) -> Vec<HostId> {
 
 /// `None` until all hosts that can have reported.
 pub fn outcome(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Result<String, Rejection>> {
-    let failed = |reason, message| Some(Err(super::failed_precondition(reason, message)));
+    let failed = |reason, message| Some(Err(rejection(reason, message)));
     if let Err(rejection) = super::VmDisks::for_vm(view, vm) {
         return Some(Err(rejection));
     }
@@ -223,15 +223,15 @@ pub fn outcome(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Result<
     let text = results.join("; ");
     let reports = || hosts.iter().filter_map(|host| last_report(view, vm, *host));
     if reports().any(ScrubReport::has_damage) {
-        return failed("DISK_DAMAGED", format!("{text}. {}", remedy(view, vm)));
+        return failed(Reason::DiskDamaged, format!("{text}. {}", remedy(view, vm)));
     }
     if reports().any(ScrubReport::has_failed) {
-        return failed("DISKS_FAIL", text);
+        return failed(Reason::DisksFail, text);
     }
     let is_surplus = |host: &HostId| set.and_then(|set| set.replica(*host)).is_some_and(|it| it.is_surplus);
     if hosts.iter().any(|host| report_of(host).is_none() && !is_surplus(host)) {
         let message = format!("{text}. Scrub the VM again when all replicas are in sync");
-        return failed("SCRUB_INCOMPLETE", message);
+        return failed(Reason::ScrubIncomplete, message);
     }
     Some(Ok(text))
 }

@@ -180,7 +180,7 @@ fn jobs_that_would_disturb_each_other_are_refused() {
             .unwrap()
             .admit_job(&asked)
             .err();
-        assert_eq!(refused.map(|refused| refused.reason), expected, "{asked:?}");
+        assert_eq!(refused.map(|refused| refused.reason.as_str()), expected, "{asked:?}");
     }
 }
 
@@ -285,7 +285,7 @@ fn a_clone_of_a_running_vm_is_refused_if_its_snapshot_would_fail() {
         let source = cluster.view.vm_record(vm_id(1)).unwrap();
         let (items, names) = (WorkflowBuilder::new(&mut new_id), [VmName::new("twin").unwrap()]);
         let planned = clone_workflow(items, &cluster.view, source, None, &names, false);
-        planned.err().map(|refused| refused.reason)
+        planned.err().map(|refused| refused.reason.as_str())
     };
     let running = with_disk(Cluster::with_hosts(1), 1, 1);
     let with_disks = |disks: Vec<Disk>| running.clone().with_custom_vm(1, |fields| fields.disks = disks);
@@ -357,7 +357,7 @@ fn a_scrub_needs_no_replica_but_waits_for_one_that_is_asked_for() {
     assert!(refusal_of(&single, &DiskTask::Scrub).is_none());
     let mut replicated = single.with_custom_vm(1, |fields| (fields.disks, fields.replicas) = (vec![disk("root")], 2));
     let early = refusal_of(&replicated, &DiskTask::Scrub).unwrap();
-    assert_eq!(early.reason, "SCRUB_INCOMPLETE");
+    assert_eq!(early.reason.as_str(), "SCRUB_INCOMPLETE");
     let session = replicated.view.hosts[&host_id(1)].session.as_ref().unwrap();
     let replica = Replica::in_sync(ReplicaEpoch::FIRST, session.value.boot_id, ReplicaEpoch::FIRST);
     let replicas = ReplicaRecord {
@@ -384,7 +384,7 @@ fn the_disks_of_a_guest_that_waits_for_its_first_resume_are_not_sealed() {
             (fields.process, fields.qemu) = (Some(crate::samples::qemu_process()), Some(qemu));
             fields.volumes = [disk("root").own_volume().unwrap()].into();
         });
-        refusal_of(&paused, &DiskTask::Export).map(|refused| refused.reason)
+        refusal_of(&paused, &DiskTask::Export).map(|refused| refused.reason.as_str())
     };
     assert_eq!(refusal(QemuRunState::PreLaunch), Some("VM_PAUSED"));
     assert_eq!(refusal(QemuRunState::Paused), None);

@@ -22,11 +22,10 @@
 //! other. Only a forced stop or delete may preempt one in progress.
 
 use plasmavmc_types::{
-    DesiredPower, ObservedState, Operation, OperationError, OperationId, OperationKind, OperationState, PauseCause,
-    QemuRunState, Task, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
+    Code, DesiredPower, ObservedState, Operation, OperationError, OperationId, OperationKind, OperationState,
+    PauseCause, QemuRunState, Reason, Task, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
 };
 
-use crate::code::Code;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView, revision_of};
@@ -75,8 +74,7 @@ impl Admission {
 #[error("{message}")]
 pub struct Rejection {
     pub code: Code,
-    /// For programs: `VM_PAUSED`.
-    pub reason: &'static str,
+    pub reason: Reason,
     /// For people, including what to do.
     pub message: String,
     /// The operation that is in progress instead.
@@ -86,6 +84,12 @@ pub struct Rejection {
 }
 
 impl Rejection {
+    #[must_use]
+    pub fn with_code(mut self, code: Code) -> Self {
+        self.code = code;
+        self
+    }
+
     #[must_use]
     pub fn blocked_by(mut self, operation: OperationId) -> Self {
         self.operation = Some(operation);
@@ -101,7 +105,7 @@ impl Rejection {
 
 impl From<Rejection> for OperationError {
     fn from(rejection: Rejection) -> Self {
-        rejection.code.error(rejection.reason, rejection.message)
+        rejection.reason.error(rejection.message).with_code(rejection.code)
     }
 }
 
@@ -114,7 +118,7 @@ pub enum AdmissionVerdict {
     AlreadyDone(&'static str),
     /// The operation waits until the VM's host sends heartbeats again.
     WaitsForHost,
-    Refused(&'static str, &'static str),
+    Refused(Reason, &'static str),
 }
 
 /// Whether the VM accepts this operation now. `open` are its operations that have not ended.
@@ -145,7 +149,7 @@ fn decide_admission(
     visible: &VisibleVm,
 ) -> Result<Admission, Rejection> {
     let Some(record) = &vm.record else {
-        return Err(rejection(Code::NotFound, "VM_NOT_FOUND", "VM not found".to_owned()));
+        return Err(rejection(Reason::VmNotFound, "VM not found".to_owned()));
     };
     let name = &record.value.spec().name;
     check_not_deleted(&record.value, open)?;
@@ -162,23 +166,23 @@ fn decide_admission(
         OperationKind::Pause if may_resume && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
         OperationKind::Migrate if visible.state == VmState::Paused && !is_paused_by_user(vm) => {
             AdmissionVerdict::Refused(
-                "VM_PAUSED",
+                Reason::VmPaused,
                 "it has not booted yet, or waits after an error; resume it first",
             )
         }
         OperationKind::Resume if visible.state == VmState::Paused && needs_reset(vm) => AdmissionVerdict::Refused(
-            "NOT_POSSIBLE_NOW",
+            Reason::NotPossibleNow,
             "its guest has crashed and cannot continue; reset it, or stop it with force",
         ),
         OperationKind::Reset if visible.state == VmState::Paused && is_held_at_start(vm) => {
-            AdmissionVerdict::Refused("VM_PAUSED", "it has not booted yet; resume it")
+            AdmissionVerdict::Refused(Reason::VmPaused, "it has not booted yet; resume it")
         }
         kind => admission_verdict(kind, visible.state),
     };
     let (state, step) = match verdict {
         AdmissionVerdict::Refused(reason, remedy) => {
             let message = format!("VM {name} is {}: {remedy}", visible.state);
-            return Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));
+            return Err(rejection(reason, message).with_detail("vm", name));
         }
         AdmissionVerdict::AlreadyDone(step) => (OperationState::Done, step.to_owned()),
         // The hosts act on the migration record. Neither claims the operation first.
@@ -199,25 +203,28 @@ fn decide_admission(
 pub fn admission_verdict(kind: OperationKind, state: VmState) -> AdmissionVerdict {
     use OperationKind as Kind;
     use VmState as State;
-    const NOT_RUNNING: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "start it first");
-    const NOT_RUNNING_YET: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "wait until it is running");
-    const PAUSED: AdmissionVerdict =
-        AdmissionVerdict::Refused("VM_PAUSED", "the guest cannot respond; resume it first, or use force");
+    const NOT_RUNNING: AdmissionVerdict = AdmissionVerdict::Refused(Reason::VmNotRunning, "start it first");
+    const NOT_RUNNING_YET: AdmissionVerdict =
+        AdmissionVerdict::Refused(Reason::VmNotRunning, "wait until it is running");
+    const PAUSED: AdmissionVerdict = AdmissionVerdict::Refused(
+        Reason::VmPaused,
+        "the guest cannot respond; resume it first, or use force",
+    );
     match (kind, state) {
         (Kind::Delete | Kind::Create, State::Unknown | State::Frozen) => AdmissionVerdict::WaitsForHost,
         (Kind::Delete | Kind::Create, _) => AdmissionVerdict::Allowed,
         (Kind::Migrate, State::Unknown | State::Frozen) => {
-            AdmissionVerdict::Refused("VM_UNKNOWN", "wait until its host is online")
+            AdmissionVerdict::Refused(Reason::VmUnknown, "wait until its host is online")
         }
 
         (_, State::Unknown | State::Frozen) => AdmissionVerdict::WaitsForHost,
         (Kind::Stop { force: true }, State::Migrating) => AdmissionVerdict::Allowed,
-        (_, State::Migrating) => AdmissionVerdict::Refused("VM_MIGRATING", "wait for the migration to finish"),
+        (_, State::Migrating) => AdmissionVerdict::Refused(Reason::VmMigrating, "wait for the migration to finish"),
 
         (Kind::Start, State::Pending | State::Starting) => AdmissionVerdict::AlreadyInProgress,
         (Kind::Start, State::Running) => AdmissionVerdict::AlreadyDone("already running"),
-        (Kind::Start, State::Paused) => AdmissionVerdict::Refused("VM_PAUSED", "resume it"),
-        (Kind::Start, State::Stopping) => AdmissionVerdict::Refused("VM_STOPPING", "wait until it is stopped"),
+        (Kind::Start, State::Paused) => AdmissionVerdict::Refused(Reason::VmPaused, "resume it"),
+        (Kind::Start, State::Stopping) => AdmissionVerdict::Refused(Reason::VmStopping, "wait until it is stopped"),
         (Kind::Start, State::Stopped | State::Failed) => AdmissionVerdict::Allowed,
 
         (Kind::Stop { .. }, State::Pending) => AdmissionVerdict::AlreadyDone("not running; the VM stays stopped"),
@@ -226,7 +233,9 @@ pub fn admission_verdict(kind: OperationKind, state: VmState) -> AdmissionVerdic
         (Kind::Stop { .. }, _) => AdmissionVerdict::Allowed,
 
         (_, State::Pending | State::Stopped | State::Failed) => NOT_RUNNING,
-        (_, State::Stopping) => AdmissionVerdict::Refused("VM_STOPPING", "wait until it is stopped, then start it"),
+        (_, State::Stopping) => {
+            AdmissionVerdict::Refused(Reason::VmStopping, "wait until it is stopped, then start it")
+        }
         (Kind::Restart { force: true }, _) => AdmissionVerdict::Allowed,
         (_, State::Starting) => NOT_RUNNING_YET,
         (Kind::Reboot | Kind::Restart { .. }, State::Paused) => PAUSED,
@@ -278,11 +287,11 @@ fn delete_verdict(state: VmState) -> AdmissionVerdict {
     match state {
         VmState::Pending | VmState::Stopped | VmState::Failed => AdmissionVerdict::Allowed,
         VmState::Unknown => AdmissionVerdict::Refused(
-            "VM_UNKNOWN",
+            Reason::VmUnknown,
             "it might still be running; wait until its host is online, or force-delete it, which \
              waits for the host to kill it",
         ),
-        _ => AdmissionVerdict::Refused("VM_RUNNING", "stop it first, or force-delete it"),
+        _ => AdmissionVerdict::Refused(Reason::VmRunning, "stop it first, or force-delete it"),
     }
 }
 
@@ -296,7 +305,7 @@ pub(crate) fn check_not_deleted(record: &VmRecord, open: &[&Stored<Operation>]) 
     let message = format!("VM {} is being deleted, which cannot be undone", record.spec().name);
     Err(Rejection {
         operation: deleting.map(|operation| operation.value.id),
-        ..rejection(Code::FailedPrecondition, "VM_DELETED", message)
+        ..rejection(Reason::VmDeleted, message)
     })
 }
 
@@ -314,7 +323,7 @@ pub fn check_not_restoring(vm: &VmView) -> Result<(), Rejection> {
         false => "wait until they are copied. Those of a temporary VM are copied once it has deletion protection",
     };
     let message = format!("VM {} still reads its disks from a backup: {remedy}", spec.name);
-    Err(rejection(Code::FailedPrecondition, "VM_RESTORING", message))
+    Err(rejection(Reason::VmRestoring, message))
 }
 
 pub fn check_not_moving_disks(vm: &VmView) -> Result<(), Rejection> {
@@ -327,7 +336,7 @@ pub fn check_not_moving_disks(vm: &VmView) -> Result<(), Rejection> {
         moving.pool,
         moving.job
     );
-    Err(rejection(Code::Aborted, "DISKS_BUSY", message))
+    Err(rejection(Reason::DisksBusy, message))
 }
 
 /// Refuses what needs the disks of a VM to be complete, and to stay in their pools.
@@ -342,7 +351,7 @@ pub fn check_deletion_protection(spec: &VmSpec) -> Result<(), Rejection> {
     }
     let name = &spec.name;
     let message = format!("VM {name} has deletion protection: disable it first");
-    Err(rejection(Code::FailedPrecondition, "DELETION_PROTECTED", message).with_detail("vm", name))
+    Err(rejection(Reason::DeletionProtected, message).with_detail("vm", name))
 }
 
 fn check_conflicts(
@@ -357,7 +366,7 @@ fn check_conflicts(
             "VM {name} has {} operations in progress (limit: {MAX_OPEN_OPERATIONS}): wait for them to finish",
             open.len()
         );
-        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
+        return Err(rejection(Reason::TooManyOperations, message));
     }
     let conflicts = |in_progress: OperationKind| {
         let is_overtaken = is_forced && in_progress != kind;
@@ -374,12 +383,12 @@ fn check_conflicts(
     let message = format!(
         "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, or force-stop the VM"
     );
-    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(id))
+    Err(rejection(Reason::OperationInProgress, message).blocked_by(id))
 }
 
-pub fn rejection(code: Code, reason: &'static str, message: String) -> Rejection {
+pub fn rejection(reason: Reason, message: String) -> Rejection {
     Rejection {
-        code,
+        code: reason.code(),
         reason,
         message,
         operation: None,
@@ -408,7 +417,7 @@ fn next_record(
         _ => return Ok(None),
     };
     next.map(Some)
-        .map_err(|invalid| rejection(Code::Internal, "VM_RECORD", invalid.to_string()))
+        .map_err(|invalid| rejection(Reason::VmRecord, invalid.to_string()))
 }
 
 fn expected_revisions(id: VmId, vm: &VmView) -> Vec<(Key, u64)> {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{drop_image, record_pending_image};
@@ -19,7 +18,9 @@ use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, ProgressReporter, RunningOperation, StoreError, Transaction, failpoint};
-use plasmavmc_types::{Image, ImageDigest, ImageName, OperationError, PoolName, Progress, Task, UserName};
+use plasmavmc_types::{
+    Code, Image, ImageDigest, ImageName, OperationError, PoolName, Progress, Reason, Task, UserName,
+};
 use sha2::digest::DynDigest;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{MutexGuard, OwnedMutexGuard};
@@ -160,17 +161,21 @@ pub enum PullError {
 
 impl PullError {
     fn to_operation_error(&self) -> OperationError {
-        let (code, reason) = match self {
+        let reason = match self {
             Self::Operation(error) => return error.clone(),
-            Self::Fetch(FetchError::WrongChecksum { .. }) => (Code::FailedPrecondition, "WRONG_CHECKSUM"),
-            Self::Fetch(FetchError::NotFound { .. }) => (Code::NotFound, "URL_NOT_FOUND"),
-            Self::Fetch(_) => (Code::Unavailable, "NOT_DOWNLOADED"),
-            Self::Import(_) => (Code::FailedPrecondition, "IMAGE_REFUSED"),
-            Self::Disk(_) => (Code::FailedPrecondition, "DISK_NOT_READ"),
-            Self::NameTaken(_) => (Code::FailedPrecondition, "IMAGE_NAME_TAKEN"),
-            _ => (Code::Aborted, "NOT_PULLED"),
+            Self::Fetch(FetchError::WrongChecksum { .. }) => Reason::WrongChecksum,
+            Self::Fetch(FetchError::NotFound { .. }) => Reason::UrlNotFound,
+            Self::Fetch(_) => Reason::NotDownloaded,
+            Self::Import(_) => Reason::ImageRefused,
+            Self::Disk(_) => Reason::DiskNotRead,
+            Self::NameTaken(_) => {
+                return Reason::ImageNameTaken
+                    .error(error_chain(self))
+                    .with_code(Code::FailedPrecondition);
+            }
+            _ => Reason::NotPulled,
         };
-        code.error(reason, error_chain(self))
+        reason.error(error_chain(self))
     }
 }
 

@@ -26,7 +26,6 @@ mod seal;
 mod stage;
 pub(crate) mod verify;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::replicas::record;
 use plasmavmc_core::snapshots::{restore_points, seals::TrustedSeals, tree::ACTIVE, tree::LayerTree};
 use plasmavmc_kvm::machine::Machine;
@@ -48,7 +47,9 @@ use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::storage_daemon::ReplicaError;
-use plasmavmc_types::{Disk, DiskFormat, HostId, OperationError, OperationId, PoolName, Snapshot, VmId, VmSpec};
+use plasmavmc_types::{
+    Disk, DiskFormat, HostId, OperationError, OperationId, PoolName, Reason, Snapshot, VmId, VmSpec,
+};
 use rustls::ClientConfig;
 
 pub use seal::{SealedDisk, SealedDisks};
@@ -451,14 +452,14 @@ impl DiskManager {
 
 impl From<DisksError> for Rejection {
     fn from(error: DisksError) -> Self {
-        let (code, reason) = match error {
+        let reason = match error {
             DisksError::Rejected(refusal) => return refusal,
-            DisksError::VmInTransition => (Code::Aborted, "DISKS_BUSY"),
-            DisksError::Damaged(_) => (Code::FailedPrecondition, "DISK_DAMAGED"),
-            DisksError::NoSpace(..) => (Code::ResourceExhausted, "NO_SPACE"),
-            _ => (Code::FailedPrecondition, "DISKS_FAIL"),
+            DisksError::VmInTransition => Reason::DisksBusy,
+            DisksError::Damaged(_) => Reason::DiskDamaged,
+            DisksError::NoSpace(..) => Reason::NoSpace,
+            _ => Reason::DisksFail,
         };
-        rejection(code, reason, error_chain(&error))
+        rejection(reason, error_chain(&error))
     }
 }
 

@@ -6,10 +6,9 @@ use futures::{StreamExt, stream};
 use plasmavmc_api::ApiError;
 use plasmavmc_api::transfer::TransferStream;
 use plasmavmc_backup_protocol::{BackupError, FileEntry, WorkerFrame, WorkerRequest};
-use plasmavmc_core::code::Code;
 use plasmavmc_disks::backup_worker::{BackupWorker, repository_error, unexpected_frame};
 use plasmavmc_proto::api::{BackupFile, BrowseBackupRequest, BrowseBackupResponse};
-use plasmavmc_types::Repository;
+use plasmavmc_types::{Reason, Repository};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -25,10 +24,7 @@ pub async fn open(
     }: BrowseBackupRequest,
 ) -> Result<TransferStream<BrowseBackupResponse>, ApiError> {
     let permit = WORKERS.try_acquire().map_err(|_| {
-        Code::ResourceExhausted.error(
-            "TOO_MANY_OPERATIONS",
-            "too many files are being read from backups: try again when one is done",
-        )
+        Reason::TooManyOperations.error("too many files are being read from backups: try again when one is done")
     })?;
     let worker = BackupWorker::start(repository, WorkerRequest::Browse { id, path, with_content }).await?;
     let responses = stream::try_unfold((worker, permit), |(mut worker, permit)| async {

@@ -9,7 +9,6 @@ use plasmavmc_api::images::{
     DEFAULT_POOL, ExpectedImage, check_file_name, check_may_replace, has_other_source, host_with_pool, parse_new_name,
 };
 use plasmavmc_api::operations;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_disks::images::{Download, ImageManager, ImagePull, PullError, PullSource};
@@ -20,7 +19,8 @@ use plasmavmc_proto::api::{CreateImageRequest, ImageFormat, ImportImageRequest, 
 use plasmavmc_store::Key;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{
-    DiskFormat, ImageName, Operation, OperationError, PoolName, Role, Task, UserName, ValidationError, Validator,
+    Code, DiskFormat, ImageName, Operation, OperationError, PoolName, Reason, Role, Task, UserName, ValidationError,
+    Validator,
 };
 use tonic::Streaming;
 
@@ -90,14 +90,14 @@ fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
 }
 
 fn pull_error(error: PullError) -> ApiError {
-    let (code, reason) = match &error {
-        PullError::NoPool(_) => (tonic::Code::NotFound, "POOL_NOT_FOUND"),
-        PullError::InProgress(_) => (tonic::Code::Aborted, "IN_PROGRESS"),
-        PullError::Size { .. } | PullError::Checksum { .. } => (tonic::Code::InvalidArgument, "WRONG_FILE"),
-        _ => (tonic::Code::Unavailable, "NOT_PULLED"),
-    };
     let message = error_chain(&error);
-    ApiError::Pull { code, reason, message }
+    let reason = match &error {
+        PullError::NoPool(_) => Reason::PoolNotFound,
+        PullError::InProgress(_) => Reason::InProgress,
+        PullError::Size { .. } | PullError::Checksum { .. } => Reason::WrongFile,
+        _ => return Reason::NotPulled.error(message).with_code(Code::Unavailable).into(),
+    };
+    reason.error(message).into()
 }
 
 /// The operation that pulls or creates an image of this name now.
@@ -200,7 +200,7 @@ fn build_pull(
              or with allow_unverified",
             pull.image
         );
-        let refusal = rejection(Code::FailedPrecondition, "NO_CHECKSUM", message);
+        let refusal = rejection(Reason::NoChecksum, message);
         return Err(refusal.with_detail("image", &pull.image).into());
     }
     Ok(pull)

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use plasmavmc_api::backups::{format_mib, settings, targets};
 use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
-use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
@@ -13,7 +12,7 @@ use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::content::is_zero;
 use plasmavmc_disks::layers::pacer::Pacer;
 use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
-use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, ShortName, VmId};
+use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, Reason, ShortName, VmId};
 use tokio::time::timeout;
 
 use super::DiskJob;
@@ -147,6 +146,6 @@ async fn expire_backups(
     let expired = BackupWorker::run_request(&repository, request).await;
     expired.map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
-        rejection(Code::FailedPrecondition, "NOT_EXPIRED", message)
+        rejection(Reason::NotExpired, message)
     })
 }

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::disks::moving::{MoveFacts, MoveStep, Moving, NOT_RELEASED};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::snapshots::{VmDisks, is_vm_steady, start_blocker};
@@ -11,7 +10,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::layers::disk_move::DiskMover;
 use plasmavmc_disks::layers::{DisksError, new_seal_id};
 use plasmavmc_kvm::replicas::Replication;
-use plasmavmc_types::{OperationError, VmId};
+use plasmavmc_types::{OperationError, Reason, VmId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{DiskJob, with_notes};
@@ -144,12 +143,7 @@ async fn await_completion(job: &DiskJob, vm: VmId) -> Result<(), OperationError>
         None => Some(Ok(())),
         Some(record) => record.problem.clone().map(Err),
     };
-    let stalled = |why| {
-        Code::FailedPrecondition.error(
-            "DISKS_FAIL",
-            format!("the move is stalled, and its host keeps retrying: {why}"),
-        )
-    };
+    let stalled = |why| Reason::DisksFail.error(format!("the move is stalled, and its host keeps retrying: {why}"));
     // A retry may succeed.
     if job.backend().wait_for(outcome).await?.is_err() {
         settle(job, |view| outcome(view) == Some(Ok(()))).await;

@@ -11,7 +11,6 @@ use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit};
 use plasmavmc_api::backups::{settings, targets};
 use plasmavmc_core::backups::restored::{self, ReplacedVm};
 use plasmavmc_core::backups::{edit_backup_state, is_temporary_vm, last_backup};
-use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::replace::delete_predecessor;
 use plasmavmc_core::snapshots;
@@ -23,7 +22,7 @@ use plasmavmc_disks::layers::DisksError;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, DiskTask, FirmwarePart, LiveRestore,
-    ObservedState, OperationError, OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
+    ObservedState, OperationError, OperationKind, Reason, ShortName, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
@@ -190,7 +189,7 @@ pub async fn restore_as_new_vm(
 /// The VM of the test is deleted once the job has ended, however it ends.
 pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, OperationError> {
     let backend = job.backend();
-    let failed = |why: String| Code::FailedPrecondition.error("NOT_BOOTED", why);
+    let failed = |why: String| Reason::NotBooted.error(why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
     let (source, saved) = open_backup(job, (target, &last.id, true)).await?;
     if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {

@@ -19,7 +19,7 @@ pub use self::workflow::{
     GuestPatch, HostBoot, HostPower, HostUpgrade, PatchPhase, PatchProgress, ReadinessProbe, RebootPolicy,
     UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
-use crate::{Epoch, HostId, OperationId, Role, VmId};
+use crate::{Code, Epoch, HostId, OperationId, Reason, Role, VmId};
 
 /// What is done to a VM.
 ///
@@ -109,10 +109,26 @@ impl OperationState {
 pub struct OperationError {
     /// The number of a gRPC status code.
     pub code: u32,
-    /// Machine-readable: `AGENT_UNRESPONSIVE`.
+    /// Machine-readable: `AGENT_UNRESPONSIVE`. It is text, because a newer version may have written it.
     pub reason: String,
     /// Human-readable, including the remedy.
     pub message: String,
+}
+
+impl OperationError {
+    pub fn known_reason(&self) -> Option<Reason> {
+        self.reason.parse().ok()
+    }
+
+    pub fn is(&self, reason: Reason) -> bool {
+        self.reason == reason.as_str()
+    }
+
+    #[must_use]
+    pub fn with_code(mut self, code: Code) -> Self {
+        self.code = code.grpc_number();
+        self
+    }
 }
 
 /// The maximum number of steps in an operation's history.

@@ -66,7 +66,7 @@ const WORDS: Record<string, string> = {
   IMAGE_NAME_TAKEN: 'An image with this name exists, here or in the catalog. Choose another name.',
   'IMAGE_NOT_FOUND IMAGE_UNKNOWN': 'This image does not exist. Download or upload it under Images.',
   IMAGE_REFUSED: 'The file cannot be used as an image. Check the file and the chosen format. %',
-  'INTERNAL STORE_ERROR WORKER_FAILED':
+  'INTERNAL STORE_ERROR VM_RECORD WORKER_FAILED':
     'Something went wrong in PlasmaVMC itself. Try again, and please report the details if it persists.',
   INVALID_ARGUMENT: 'A value is not valid. %',
   IN_A_CLUSTER: 'This host already belongs to a cluster.',

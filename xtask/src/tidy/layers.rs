@@ -52,7 +52,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         name: TYPES,
         workspace: &[],
-        external: Some(&["ipnet", "serde", "thiserror", "uuid"]),
+        external: Some(&["ipnet", "serde", "strum", "thiserror", "uuid"]),
         never: RUNTIMES_AND_STORES,
     },
     Layer {

@@ -8,9 +8,9 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, Transaction};
-use plasmavmc_types::{CompletedScript, DesiredPower, ObservedState};
+use plasmavmc_types::{CompletedScript, DesiredPower, ObservedState, Reason};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::ApplyRun;
 use crate::environments::effects::ScriptResult;
@@ -22,15 +22,14 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The minimum wait, for an agent that should already be responding.
 const MIN_AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error reasons for which a retry is useless.
-const PERMANENT_ERRORS: [&str; 3] = ["AGENT_FORBIDS", "GUEST_REFUSED", "VM_NOT_FOUND"];
+const PERMANENT_ERRORS: [Reason; 3] = [Reason::AgentForbids, Reason::GuestRefused, Reason::VmNotFound];
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT_S: u32 = 10;
 /// The time between two tries of a script: another program may hold a lock.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) fn guest_error(reason: &'static str, message: String) -> Status {
-    let code = Code::FailedPrecondition;
-    ApiError::Guest { code, reason, message }.into()
+pub(super) fn guest_error(reason: Reason, message: String) -> Status {
+    ApiError::from(reason.error(message)).into()
 }
 
 /// An error, with what a script wrote last.
@@ -66,7 +65,7 @@ impl ApplyRun {
                     return Ok(text.to_owned());
                 }
                 // It must not run twice at the same time.
-                Err((status, _)) if to_operation_error(&status).reason == "PROGRAM_STILL_RUNS" => {
+                Err((status, _)) if to_operation_error(&status).reason == Reason::ProgramStillRuns.as_str() => {
                     let message = format!(
                         "script {} timed out after {} s and might still be running. Its output is \
                          in {} in the guest; increase `timeout_s` to allow more time",
@@ -74,8 +73,7 @@ impl ApplyRun {
                         script.declared.timeout_s,
                         log_path(script)
                     );
-                    let (code, reason) = (status.code(), "PROGRAM_STILL_RUNS");
-                    return Err(failure_without_output(ApiError::Guest { code, reason, message }.into()));
+                    return Err(failure_without_output(guest_error(Reason::ProgramStillRuns, message)));
                 }
                 Err(error) => failed = error,
             }
@@ -130,7 +128,7 @@ impl ApplyRun {
     fn script_error(&self, script: &PlannedScript, what: &str) -> Status {
         let vm = self.backend.read_view(|view| view.vm_name(script.vm));
         guest_error(
-            "SCRIPT_FAILED",
+            Reason::ScriptFailed,
             format!("script {} of VM {vm} {what}", script.declared.name),
         )
     }
@@ -143,7 +141,10 @@ impl ApplyRun {
             let (name, is_off, since_ms) = self.backend.read_view(|view| vm_run_state(view, script));
             if is_off {
                 let remedy = format!("start VM {name} and apply again");
-                return Err(guest_error("VM_NOT_RUNNING", format!("VM {name} is stopped: {remedy}")));
+                return Err(guest_error(
+                    Reason::VmNotRunning,
+                    format!("VM {name} is stopped: {remedy}"),
+                ));
             }
             let left = since_ms.map_or(AGENT_TIMEOUT, |since_ms| {
                 let ran = Duration::from_millis(wall_ms().saturating_sub(since_ms));
@@ -157,14 +158,15 @@ impl ApplyRun {
             let Err(status) = probe else {
                 return Ok(());
             };
-            if PERMANENT_ERRORS.contains(&to_operation_error(&status).reason.as_str()) {
+            let error = to_operation_error(&status);
+            if PERMANENT_ERRORS.iter().any(|reason| error.reason == reason.as_str()) {
                 return Err(status);
             }
             if Instant::now() >= deadline {
                 let minutes = AGENT_TIMEOUT.as_secs() / 60;
                 let why = status.message();
                 let message = format!("the guest agent of VM {name} did not respond within {minutes} minutes: {why}");
-                return Err(guest_error("AGENT_UNRESPONSIVE", message));
+                return Err(guest_error(Reason::AgentUnresponsive, message));
             }
             self.progress.set_change_state(
                 index,

@@ -12,7 +12,7 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::UpdateVmRequest;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Operation, OperationId, OperationKind, OperationState, VmId};
+use plasmavmc_types::{Operation, OperationId, OperationKind, OperationState, Reason, VmId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
@@ -54,10 +54,12 @@ fn is_transient(error: &ApiError) -> bool {
 
 /// Whether a guest could not be asked to power off, or has not done it.
 fn is_shutdown_failure(status: &Status) -> bool {
-    match to_operation_error(status).reason.as_str() {
+    match to_operation_error(status).reason.parse().ok() {
         // A restart also ends like this if the VM is up again, and its agent is not. That comes as another code.
-        "AGENT_UNRESPONSIVE" => status.code() == Code::FailedPrecondition,
-        "AGENT_FAILED" | "GUEST_CANNOT_SHUT_DOWN" | "GUEST_DID_NOT_POWER_OFF" | "VM_PAUSED" => true,
+        Some(Reason::AgentUnresponsive) => status.code() == Code::FailedPrecondition,
+        Some(Reason::AgentFailed | Reason::GuestCannotShutDown | Reason::GuestDidNotPowerOff | Reason::VmPaused) => {
+            true
+        }
         _ => false,
     }
 }
@@ -197,7 +199,7 @@ impl ApplyRun {
         {
             if Instant::now() >= deadline {
                 let message = format!("the VM was not restarted because its next start is {waits}");
-                return Err(guest_error("DEPENDENCY_NOT_READY", message));
+                return Err(guest_error(Reason::DependencyNotReady, message));
             }
             self.progress
                 .set_change_state(index, State::Running, format!("still running; its restart is {waits}"));

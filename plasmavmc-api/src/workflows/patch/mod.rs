@@ -11,10 +11,10 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::new_operation_id;
-use plasmavmc_types::{GuestPatch, OperationError, OperationKind, PatchPhase, ShortName, WorkAction};
+use plasmavmc_types::{GuestPatch, OperationError, OperationKind, PatchPhase, Reason, ShortName, WorkAction};
 
 use super::guests;
-use super::item::{ItemContext, PollResult, precondition_error};
+use super::item::{ItemContext, PollResult};
 use crate::ApiError;
 use crate::vms::action::VmActionRequest;
 
@@ -35,7 +35,7 @@ pub async fn run(item: &ItemContext<'_>, patch: GuestPatch) -> Result<String, Ap
     match guest.update_packages().await.map_err(OperationError::from) {
         Err(error)
             if guest.patch.is_dry_run && !is_transient_error(&error)
-                || guest.patch.progress.phase == PatchPhase::Refresh && error.reason == "AGENT_FORBIDS" =>
+                || guest.patch.progress.phase == PatchPhase::Refresh && error.is(Reason::AgentForbids) =>
         {
             Ok(error.message)
         }
@@ -161,7 +161,7 @@ impl GuestPatcher<'_> {
         let is_new = |boot_id: &String| !boot_id.is_empty() && *boot_id != self.patch.progress.boot_id;
         let mut id = self.item.record.id;
         while let Err(error) = self.item.run_vm_action(id, order.clone()).await {
-            if !matches!(&error, ApiError::Failed(error) if error.reason == "SERVER_RESTARTED") {
+            if !matches!(&error, ApiError::Failed(error) if error.is(Reason::ServerRestarted)) {
                 return Err(error);
             }
             // The host does not know whether the guest got the request. An earlier attempt may have repeated it.
@@ -202,7 +202,7 @@ impl GuestPatcher<'_> {
             let name = ShortName::new(format!("patch-{time}"))?;
             let begun = item.begin_snapshot(id, vm, &name, "before package updates");
             match begun.await {
-                Err(ApiError::Rejected(rejection)) if rejection.reason == "NO_DISKS" => {
+                Err(ApiError::Rejected(rejection)) if rejection.reason == Reason::NoDisks => {
                     return Ok("no snapshot: the VM has no disks".to_owned());
                 }
                 begun => begun?,
@@ -238,7 +238,7 @@ fn health_problem(health: &GuestHealth) -> Option<String> {
 }
 
 fn patch_failed(message: impl Into<String>) -> ApiError {
-    precondition_error("PATCH_FAILED", message)
+    Reason::PatchFailed.error(message).into()
 }
 
 #[cfg(test)]

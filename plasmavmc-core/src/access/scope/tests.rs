@@ -178,7 +178,7 @@ fn of_two_changes_that_take_more_only_one_succeeds() {
     assert!(!other.apply_to(&mut view, 9));
     view.users.clear();
     let refused = scope.charge_vm_quota(&view, vm_id(4), &wanted, Transaction::new());
-    assert_eq!(refused.unwrap_err().reason, "USER_CHANGED");
+    assert_eq!(refused.unwrap_err().reason.as_str(), "USER_CHANGED");
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn a_limited_user_exposes_only_granted_ports_and_keeps_those_of_a_vm() {
         match (charged, refusal) {
             (Ok(_), None) => {}
             (Err(refused), Some(words)) => {
-                assert_eq!(refused.reason, "PORT_NOT_GRANTED");
+                assert_eq!(refused.reason.as_str(), "PORT_NOT_GRANTED");
                 assert!(refused.message.contains(words), "{}", refused.message);
             }
             (found, _) => panic!("port {port}: {found:?}"),
@@ -304,7 +304,7 @@ fn a_quota_counts_vcpus_and_a_running_vm_cannot_hide_its_own() {
     let refusal = |view: &ClusterView, vm: u32, vcpus: u32| {
         let wanted = spec(view, 1).edit(|fields| fields.vcpus = vcpus).unwrap();
         let charged = scope.charge_vm_quota(view, vm_id(vm), &wanted, Transaction::new());
-        charged.err().map(|refused| refused.reason)
+        charged.err().map(|refused| refused.reason.as_str())
     };
     assert_eq!(refusal(&cluster.view, 4, 1), None);
     assert_eq!(refusal(&cluster.view, 4, 2), Some("QUOTA_EXCEEDED"));

@@ -263,7 +263,7 @@ fn a_start_is_tried_again_while_the_vm_stops_but_not_after_a_lasting_refusal() {
 #[test]
 fn a_stop_that_fails_ends_the_job_with_its_reason() {
     let mut world = World::after(1);
-    let error = Code::DeadlineExceeded.error("DEADLINE_EXCEEDED", "too late");
+    let error = Reason::DeadlineExceeded.error("too late");
     world.end(STOP, OperationState::Failed(error));
     assert_eq!(world.finish(), "DEADLINE_EXCEEDED start");
 }
@@ -293,7 +293,7 @@ fn a_restore_deletes_the_vm_of_a_host_only_while_that_is_away_and_keeps_even_hal
     });
     let delete =
         |cluster: &Cluster| delete_predecessor(&cluster.view, &cluster.heard, vm_id(1), operation_id(STOP), NOW_MS);
-    assert_eq!(delete(&cluster).unwrap_err().reason, "HOST_ALIVE");
+    assert_eq!(delete(&cluster).unwrap_err().reason.as_str(), "HOST_ALIVE");
     let session = cluster.view.hosts[&host_id(1)].session.clone().unwrap();
     cluster
         .view

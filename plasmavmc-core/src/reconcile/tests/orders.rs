@@ -1,7 +1,6 @@
-use plasmavmc_types::{AgentPolicy, Epoch, Operation, OperationKind, PauseCause, VmStatusFields};
+use plasmavmc_types::{AgentPolicy, Epoch, Operation, OperationKind, PauseCause, Reason, VmStatusFields};
 
 use super::*;
-use crate::code::Code;
 use crate::samples::operation_id;
 
 const STOP: OperationKind = OperationKind::Stop { force: false };
@@ -23,12 +22,8 @@ impl ReconcileFixture {
         self.local(|local| local.activity = Some(MachineActivity::Command(operation_id(1))))
     }
 
-    fn ended(self, result: Result<(), &str>) -> Self {
-        let code = match result {
-            Err("AGENT_UNRESPONSIVE") => Code::FailedPrecondition,
-            _ => Code::DeadlineExceeded,
-        };
-        let result = result.map_err(|reason| code.error(reason, "it did not work"));
+    fn ended(self, result: Result<(), Reason>) -> Self {
+        let result = result.map_err(|reason| reason.error("it did not work"));
         self.local(|local| {
             local.activity = None;
             local.outcome = Some(CommandOutcome {
@@ -91,7 +86,7 @@ fn a_graceful_stop_goes_through_its_gate() {
     assert_eq!((over.operation(1).as_str(), over.power()), ("done", DesiredPower::Off));
     over.cleared().check("nothing");
 
-    let silent = taken.ended(Err("AGENT_UNRESPONSIVE")).written("fail");
+    let silent = taken.ended(Err(Reason::AgentUnresponsive)).written("fail");
     assert_eq!(
         (silent.operation(1).as_str(), silent.power()),
         ("AGENT_UNRESPONSIVE", DesiredPower::On)
@@ -105,7 +100,7 @@ fn a_graceful_stop_that_hangs_changes_nothing() {
         .ordered(STOP)
         .written("take")
         .passed()
-        .ended(Err("GUEST_DID_NOT_POWER_OFF"));
+        .ended(Err(Reason::GuestDidNotPowerOff));
     let failed = hung.written("fail");
     assert_eq!(
         (failed.operation(1).as_str(), failed.power()),
@@ -152,7 +147,7 @@ fn a_guest_that_powers_off_after_its_cold_migration_was_given_up_is_started_agai
     let given_up = asked
         .seen(MachinePhase::Running)
         .written("report running")
-        .ended(Err("GUEST_DID_NOT_POWER_OFF"))
+        .ended(Err(Reason::GuestDidNotPowerOff))
         .written("fail")
         .local(|local| local.outcome = None)
         .at(NOW_MS + 5 * 3_600_000);
@@ -165,7 +160,7 @@ fn a_guest_that_powers_off_after_its_cold_migration_was_given_up_is_started_agai
     late.cleared().check("claim starting");
 
     // A user has tried to stop it since.
-    let failed = OperationState::Failed(Code::DeadlineExceeded.error("GUEST_DID_NOT_POWER_OFF", "too slow"));
+    let failed = OperationState::Failed(Reason::GuestDidNotPowerOff.error("too slow"));
     let off = given_up
         .cluster(|cluster| cluster.with_custom_operation(9, 1, STOP, |stop| stop.state = failed))
         .written("report running")
@@ -377,7 +372,7 @@ fn a_guest_that_goes_down_after_its_restart_was_given_up_is_started_again() {
         .ordered(RESTART)
         .written("take running")
         .passed();
-    let failed = going.ended(Err("GUEST_DID_NOT_POWER_OFF")).written("fail running");
+    let failed = going.ended(Err(Reason::GuestDidNotPowerOff)).written("fail running");
     let late = failed
         .local(|local| local.outcome = None)
         .gone(QemuExit::Stopped)
@@ -411,7 +406,7 @@ fn a_guest_that_stayed_up_after_its_restart_was_given_up_may_be_powered_off_late
             .cluster(|cluster| cluster.with_vm_status(1, says))
             .local(|local| local.machine.as_mut().unwrap().agent = agent);
         let going = running.ordered(RESTART).written("take running").passed();
-        let given_up = going.ended(Err("GUEST_DID_NOT_POWER_OFF")).written("fail running");
+        let given_up = going.ended(Err(Reason::GuestDidNotPowerOff)).written("fail running");
         let mut later = given_up.local(|local| local.outcome = None).at(NOW_MS + after_ms);
         if later.step().is_some() {
             later = later.written("report running");
@@ -437,7 +432,7 @@ fn a_reboot_that_asked_nothing_leaves_no_mark() {
     let taken = ReconcileFixture::running()
         .ordered(OperationKind::Reboot)
         .written("take running");
-    let refused = taken.ended(Err("AGENT_UNRESPONSIVE")).written("fail");
+    let refused = taken.ended(Err(Reason::AgentUnresponsive)).written("fail");
     let forgotten = refused.local(|local| local.outcome = None).written("report running");
     let off = forgotten.gone(QemuExit::GuestPoweredOff).written("report stopped");
     assert_eq!(off.power(), DesiredPower::Off);

@@ -90,7 +90,11 @@ fn admitted(cluster: &Cluster, kind: OperationKind) -> Admission {
 #[track_caller]
 fn refused(cluster: &Cluster, kind: OperationKind, code: Code, reason: &str) -> Rejection {
     let rejection = ask(cluster, kind, false).unwrap_err();
-    assert_eq!((rejection.code, rejection.reason), (code, reason), "{rejection}");
+    assert_eq!(
+        (rejection.code, rejection.reason.as_str()),
+        (code, reason),
+        "{rejection}"
+    );
     rejection
 }
 
@@ -178,7 +182,7 @@ fn a_protected_vm_is_not_deleted_by_force_either() {
     let protected = Cluster::with_hosts(1).with_custom_vm(1, |fields| fields.deletion_protection = true);
     for force in [false, true] {
         let rejection = ask(&protected, OperationKind::Delete, force).unwrap_err();
-        assert_eq!(rejection.reason, "DELETION_PROTECTED");
+        assert_eq!(rejection.reason.as_str(), "DELETION_PROTECTED");
         assert!(rejection.message.contains("deletion protection"), "{rejection}");
     }
     assert!(ask(&protected, STOP, false).is_ok());

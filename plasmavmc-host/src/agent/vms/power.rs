@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::Kv;
-use plasmavmc_core::code::Code;
 use plasmavmc_core::reconcile::{
     AgentCheck, CommandOutcome, CommandRequest, HostSnapshot, LifecycleCommand, MachineActivity,
 };
@@ -21,7 +20,7 @@ use plasmavmc_kvm::machine::{Machine, MachineAction, MachineError, QemuPhase};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, WriteError, commit, failpoint};
-use plasmavmc_types::{AgentPolicy, AttemptId, OperationError, VmId};
+use plasmavmc_types::{AgentPolicy, AttemptId, OperationError, Reason, VmId};
 use tokio::time::Instant;
 
 use super::VmManager;
@@ -238,21 +237,21 @@ fn unresponsive_agent_message(action: MachineAction, context: &PowerActionContex
 }
 
 fn to_operation_error(error: &MachineError, context: &PowerActionContext) -> OperationError {
-    let (code, reason) = match error {
-        MachineError::AgentUnresponsive { .. } => (Code::FailedPrecondition, "AGENT_UNRESPONSIVE"),
-        MachineError::CannotShutDown { .. } => (Code::FailedPrecondition, "GUEST_CANNOT_SHUT_DOWN"),
-        MachineError::DidNotPowerOff { .. } => (Code::DeadlineExceeded, "GUEST_DID_NOT_POWER_OFF"),
-        MachineError::InvalidState { .. } => (Code::FailedPrecondition, "NOT_POSSIBLE_NOW"),
-        MachineError::Busy { .. } => (Code::Aborted, "VM_BUSY"),
-        MachineError::Aborted { .. } => (Code::Aborted, "SUPERSEDED"),
-        MachineError::KillTimedOut { .. } => (Code::Internal, "PROCESS_STUCK"),
-        MachineError::Closed => (Code::Aborted, "SERVER_STOPPING"),
-        MachineError::Agent(_) => (Code::Unavailable, "AGENT_FAILED"),
-        _ => (Code::Internal, "QEMU_FAILED"),
+    let reason = match error {
+        MachineError::AgentUnresponsive { .. } => Reason::AgentUnresponsive,
+        MachineError::CannotShutDown { .. } => Reason::GuestCannotShutDown,
+        MachineError::DidNotPowerOff { .. } => Reason::GuestDidNotPowerOff,
+        MachineError::InvalidState { .. } => Reason::NotPossibleNow,
+        MachineError::Busy { .. } => Reason::VmBusy,
+        MachineError::Aborted { .. } => Reason::Superseded,
+        MachineError::KillTimedOut { .. } => Reason::ProcessStuck,
+        MachineError::Closed => Reason::ServerStopping,
+        MachineError::Agent(_) => Reason::AgentFailed,
+        _ => Reason::QemuFailed,
     };
     let message = match error {
         MachineError::AgentUnresponsive { action, .. } => unresponsive_agent_message(*action, context),
         _ => error_chain(error),
     };
-    code.error(reason, message)
+    reason.error(message)
 }

@@ -13,10 +13,11 @@ use plasmavmc_kvm::qga::{ExecExit, ExecOutcome, GuestExec};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse, exec_end};
 use plasmavmc_store::task;
+use plasmavmc_types::Reason;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{agent_error, find_machine, ping_agent};
 use crate::node::LocalNode;
@@ -55,13 +56,10 @@ pub async fn exec(
         };
         let outcome = outcome.and_then(|outcome| {
             let fits = permit.try_grow_for_response(outcome.stdout.bytes.len() + outcome.stderr.bytes.len());
-            fits.then_some(outcome).ok_or_else(|| ApiError::Guest {
-                code: Code::ResourceExhausted,
-                reason: "TOO_MANY_CONSOLES",
-                message: "the program exited, but its output was discarded: too much unread output \
-                     from other programs"
-                    .to_owned(),
-            })
+            let message =
+                "the program exited, but its output was discarded: too much unread output from other programs";
+            fits.then_some(outcome)
+                .ok_or_else(|| ApiError::from(Reason::TooManyConsoles.error(message)))
         });
         let sent = async {
             for message in outcome_to_responses(outcome) {

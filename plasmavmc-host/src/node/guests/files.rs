@@ -15,11 +15,12 @@ use plasmavmc_proto::api::{
     ReadGuestFileRequest, ReadGuestFileResponse, WriteGuestFileRequest, WriteGuestFileResponse,
 };
 use plasmavmc_store::task;
+use plasmavmc_types::Reason;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{agent_error, find_machine, ping_agent};
 use crate::node::LocalNode;
@@ -52,11 +53,7 @@ fn check_size(path: &str, bytes: u64) -> Result<(), ApiError> {
 }
 
 fn guest_file_error(message: String) -> ApiError {
-    ApiError::Guest {
-        code: Code::FailedPrecondition,
-        reason: "GUEST_FILE",
-        message,
-    }
+    Reason::GuestFile.error(message).into()
 }
 
 fn to_api_error(machine: &Machine, error: &GuestFileError) -> ApiError {
@@ -120,9 +117,7 @@ async fn send_file(
             let sent = timeout(WRITE_TIMEOUT, sender.send(Ok(std::mem::take(&mut message)))).await;
             if !matches!(sent, Ok(Ok(()))) {
                 let message = format!("timed out waiting for the client to read {path}: copy it again");
-                return Err(plasmavmc_core::code::Code::DeadlineExceeded
-                    .error("CLIENT_TIMEOUT", message)
-                    .into());
+                return Err(Reason::ClientTimeout.error(message).into());
             }
         }
         if is_end {
@@ -205,14 +200,11 @@ async fn write_chunks(
         };
     }
     match first.file_bytes {
-        Some(expected) if expected != bytes => Err(ApiError::Guest {
-            code: Code::Aborted,
-            reason: "FILE_INCOMPLETE",
-            message: format!(
-                "received {bytes} of {expected} bytes, so {} was not written",
-                first.path
-            ),
-        }),
+        Some(expected) if expected != bytes => {
+            let path = &first.path;
+            let message = format!("received {bytes} of {expected} bytes, so {path} was not written");
+            Err(Reason::FileIncomplete.error(message).into())
+        }
         _ => Ok(bytes),
     }
 }

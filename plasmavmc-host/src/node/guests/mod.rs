@@ -26,8 +26,7 @@ use plasmavmc_proto::api::{
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{millis, wall_ms};
 use plasmavmc_store::task;
-use plasmavmc_types::VmId;
-use tonic::Code;
+use plasmavmc_types::{Reason, VmId};
 
 /// The machine of a VM on this host.
 fn find_machine(local: &LocalNode, reference: &str) -> Result<(VmId, Machine), ApiError> {
@@ -48,9 +47,9 @@ async fn ping_agent(machine: &Machine) -> Result<(), ApiError> {
 
 /// Converts an agent error into an API error.
 fn agent_error(machine: &Machine, error: &QgaError) -> ApiError {
-    let (code, reason, message) = match error {
+    let (reason, message) = match error {
         QgaError::Busy { .. } if !machine.agent().activity().command.is_empty() => {
-            (Code::Aborted, "AGENT_BUSY", error_chain(error))
+            (Reason::AgentBusy, error_chain(error))
         }
         QgaError::NotConnected { .. }
         | QgaError::Unresponsive { .. }
@@ -59,21 +58,21 @@ fn agent_error(machine: &Machine, error: &QgaError) -> ApiError {
             let GuestProblem { problem, remedy } = diagnose_unresponsive(machine);
             let name = machine.state().borrow().spec.name.to_string();
             let message = format!("the guest agent of {name} is not responding: {problem}; {remedy}");
-            (Code::FailedPrecondition, "AGENT_UNRESPONSIVE", message)
+            (Reason::AgentUnresponsive, message)
         }
         QgaError::Unsupported { .. } => {
             let message = format!(
                 "{error}. To enable it, edit the agent configuration in the guest: \
                  /etc/sysconfig/qemu-ga on Red Hat-based systems, /etc/qemu/qemu-ga.conf elsewhere"
             );
-            (Code::FailedPrecondition, "AGENT_FORBIDS", message)
+            (Reason::AgentForbids, message)
         }
-        QgaError::Refused { .. } => (Code::FailedPrecondition, "GUEST_REFUSED", error_chain(error)),
-        QgaError::BadArguments { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT", error_chain(error)),
-        QgaError::StillRunning { .. } => (Code::DeadlineExceeded, "PROGRAM_STILL_RUNS", error_chain(error)),
-        _ => (Code::Unknown, "OUTCOME_UNKNOWN", error_chain(error)),
+        QgaError::Refused { .. } => (Reason::GuestRefused, error_chain(error)),
+        QgaError::BadArguments { .. } => (Reason::InvalidArgument, error_chain(error)),
+        QgaError::StillRunning { .. } => (Reason::ProgramStillRuns, error_chain(error)),
+        _ => (Reason::OutcomeUnknown, error_chain(error)),
     };
-    ApiError::Guest { code, reason, message }
+    reason.error(message).into()
 }
 
 pub async fn check_health(local: &LocalNode, request: CheckGuestRequest) -> Result<GuestHealth, ApiError> {

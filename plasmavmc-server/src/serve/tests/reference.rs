@@ -1,10 +1,11 @@
 //! Generates the reference in `docs/reference`, and fails if the files differ. `UPDATE_EXPECT=1` writes them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use plasmavmc_json::rest::ROUTES;
 use plasmavmc_json::{comment, descriptor, enum_names};
 use plasmavmc_proto::api::agent::{FileSystem, NetworkCard, Period, Report, Telemetry};
+use plasmavmc_types::Reason;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 use super::*;
@@ -218,7 +219,7 @@ fn the_reference_of_metrics_is_current() {
     check("metrics", &page);
 }
 
-/// A test of the web page shows that its table has exactly the reasons that the servers have.
+/// The meanings are the words of the web page, which has exactly the reasons that the servers have.
 #[test]
 fn the_reference_of_error_reasons_is_current() {
     let table = include_str!("../../../../web/page/words/reasons.ts").replace(":\n    '", ": '");
@@ -234,7 +235,8 @@ fn the_reference_of_error_reasons_is_current() {
                 .map(|name| (name, text.replace('%', "The message says why."))),
         );
     }
-    assert!(reasons.len() > 150, "{reasons:?}");
+    let known: BTreeSet<_> = Reason::ALL.iter().map(|reason| reason.as_str()).collect();
+    assert_eq!(reasons.keys().copied().collect::<BTreeSet<_>>(), known);
     let mut page =
         "# Error reasons\n\nEvery error has a `reason` for programs, and a message with the details. The remedies \
                     here name the tabs of the web page.\n"

@@ -1,11 +1,9 @@
 //! Actions on QEMUs, with the true state of locks, claims and signals.
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::reconcile::{CommandRequest, LaunchFailure, LaunchFailureKind, LifecycleCommand, MachineActivity};
-use plasmavmc_types::{AttemptId, Incarnation, PauseCause, QemuExit, VmId};
+use plasmavmc_types::{AttemptId, Incarnation, PauseCause, QemuExit, Reason, VmId};
 
 use crate::breaks::Break;
-use crate::world::check::GUEST_DID_NOT_POWER_OFF;
 use crate::world::host::{SimQemu, SimRunState, VmWork};
 use crate::world::replicas::StartApproval;
 use crate::world::{SimEvent, World};
@@ -291,26 +289,18 @@ impl World {
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(is_it) else {
             return self.finish_operation(site, vm, Ok(()));
         };
-        let failed = |code: Code, reason, text| Err(code.error(reason, text));
+        let failed = |reason: Reason, text| Err(reason.error(text));
         let ended = match ordered.command {
-            _ if is_refused => failed(
-                Code::FailedPrecondition,
-                "AGENT_UNRESPONSIVE",
-                "the agent of its guest does not answer",
-            ),
-            LifecycleCommand::Stop { .. } => failed(
-                Code::DeadlineExceeded,
-                GUEST_DID_NOT_POWER_OFF,
-                "the guest did not power off in time",
-            ),
-            _ if fails || qemu.monitor_is_silent => failed(Code::Internal, "QEMU_FAILED", "QEMU does not answer"),
+            _ if is_refused => failed(Reason::AgentUnresponsive, "the agent of its guest does not answer"),
+            LifecycleCommand::Stop { .. } => failed(Reason::GuestDidNotPowerOff, "the guest did not power off in time"),
+            _ if fails || qemu.monitor_is_silent => failed(Reason::QemuFailed, "QEMU does not answer"),
             ref order => {
                 if matches!(order, LifecycleCommand::Reboot | LifecycleCommand::Reset) {
                     qemu.booted_ms = now_ms;
                 }
                 match self.pause_or_resume(site, vm, ordered.attempt, *order != LifecycleCommand::Pause) {
                     true => Ok(()),
-                    false => failed(Code::FailedPrecondition, "NOT_POSSIBLE_NOW", "it is frozen"),
+                    false => failed(Reason::NotPossibleNow, "it is frozen"),
                 }
             }
         };

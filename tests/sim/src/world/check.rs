@@ -16,15 +16,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
 use plasmavmc_core::vms::conditions::no_space_reason;
 use plasmavmc_core::vms::visible::{is_confirmed_stopped, is_host_removed};
 use plasmavmc_types::{
-    AttemptId, DesiredPower, HostId, Incarnation, ObservedState, Operation, OperationId, OperationKind, OperationState,
-    Session, SessionState, VmId,
+    AttemptId, Code, DesiredPower, HostId, Incarnation, ObservedState, Operation, OperationId, OperationKind,
+    OperationState, Reason, Session, SessionState, VmId,
 };
 
 use crate::world::replicas::WriteLedger;
@@ -36,9 +35,6 @@ mod stranded;
 use crate::store::{MIGRATION_COMMIT_LABEL, SimTxn, TxnAuthor};
 use crate::world::host::{SimRunState, VmWork};
 use crate::world::{World, host};
-
-/// The reason of a stop that the guest ignored.
-pub const GUEST_DID_NOT_POWER_OFF: &str = "GUEST_DID_NOT_POWER_OFF";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
@@ -501,7 +497,7 @@ impl World {
         // A guest that ignores a stop may use up all the time.
         let too_late = |operation: &Stored<Operation>| match &operation.value.state {
             OperationState::Failed(error) => {
-                error.code == Code::DeadlineExceeded.grpc_number() && error.reason != GUEST_DID_NOT_POWER_OFF
+                error.code == Code::DeadlineExceeded.grpc_number() && !error.is(Reason::GuestDidNotPowerOff)
             }
             _ => false,
         };

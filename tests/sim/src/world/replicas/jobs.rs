@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::code::Code;
 use plasmavmc_core::disks::{self, Completion};
 use plasmavmc_core::operations::replace::Replacement;
 use plasmavmc_core::operations::{self, OperationResult, TakeoverAction};
@@ -13,7 +12,8 @@ use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{
-    BackupTarget, DiskTask, HostId, OperationError, OperationId, ReplacedDisks, Repository, ShortName, Task, VmId,
+    BackupTarget, DiskTask, HostId, OperationError, OperationId, Reason, ReplacedDisks, Repository, ShortName, Task,
+    VmId,
 };
 
 use super::backup::BackupPhase;
@@ -61,7 +61,7 @@ impl DiskRequest {
 pub(super) enum Phase {
     Claim,
     Stage,
-    Replace(Replacing),
+    Replace(Box<Replacing>),
     BackUp(BackupPhase),
     Move(MoveJob),
     Finish(OperationResult),
@@ -72,7 +72,13 @@ pub(super) enum Progress {
     Waits,
     Next(Phase),
     /// The phase follows if the commit succeeds. After a race, the step is taken again.
-    Commit(Transaction, Phase),
+    Commit(Box<Transaction>, Phase),
+}
+
+impl Progress {
+    pub fn commit(change: Transaction, next: Phase) -> Self {
+        Self::Commit(Box::new(change), next)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -102,7 +108,7 @@ pub(super) fn target_name() -> ShortName {
 }
 
 pub(super) fn disk_error() -> OperationError {
-    Code::FailedPrecondition.error("DISKS_FAIL", "I/O error")
+    Reason::DisksFail.error("I/O error")
 }
 
 /// Whether a host has something to do here for a VM, even if it has no keeper for it.
@@ -216,7 +222,7 @@ impl KeeperStep<'_> {
             Some((commit, next)) => match self.commit_outcome(&commit) {
                 Some(TxnOutcome::Done(_)) => Ok(Progress::Next(next)),
                 Some(TxnOutcome::Raced) => Ok(Progress::Next(job.phase.clone())),
-                Some(TxnOutcome::Unknown) => Err(Code::Unavailable.error("STORE_UNAVAILABLE", "no answer")),
+                Some(TxnOutcome::Unknown) => Err(Reason::StoreUnavailable.error("no answer")),
                 None => {
                     job.commit = Some((commit, next));
                     return false;
@@ -227,7 +233,7 @@ impl KeeperStep<'_> {
             (Ok(Progress::Waits), _) => return false,
             (Ok(Progress::Next(next)), _) => job.phase = next,
             (Ok(Progress::Commit(change, next)), _) => {
-                job.commit = Some((self.begin_commit(change, TxnAuthor::Job(self.site)), next));
+                job.commit = Some((self.begin_commit(*change, TxnAuthor::Job(self.site)), next));
             }
             (Err(error), Phase::Replace(replacing)) if replacing.is_staged() => replacing.give_up(error),
             (Err(error), _) => job.phase = Phase::Finish(Err(error)),
@@ -248,7 +254,7 @@ impl KeeperStep<'_> {
         };
         if let Phase::Finish(result) = phase {
             let change = operations::finish_operation(view, stored, result, now_ms);
-            return Ok(Progress::Commit(change, phase.clone()));
+            return Ok(Progress::commit(change, phase.clone()));
         }
         if let Some(error) = operations::abort_reason(&stored.value, now_ms) {
             return Err(error);
@@ -260,7 +266,7 @@ impl KeeperStep<'_> {
                     DiskTask::Backup { .. } => Phase::BackUp(BackupPhase::Seal),
                     _ => Phase::Stage,
                 };
-                Ok(Progress::Commit(change, first))
+                Ok(Progress::commit(change, first))
             }
             Phase::BackUp(phase) => self.step_backup(id, phase),
             Phase::Move(job) => self.step_move(id, job),
