@@ -86,6 +86,20 @@ pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
     kept.flat_map(|seal| [tag(seal), replica_tag(seal)]).collect()
 }
 
+/// The tags of the jobs that are open, that have committed a replacement, or whose replaced files are kept. Staged
+/// and replaced files with any other tag are stale.
+pub fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
+    let open = view
+        .unfinished_operations()
+        .filter(|it| matches!(it.task, Task::Disks { .. }));
+    let mut jobs: Vec<OperationId> = open.map(|it| it.id).collect();
+    for points in view.vms.values().filter_map(|vm| vm.restore_points.as_ref()) {
+        jobs.extend(points.value.replacing);
+        jobs.extend(points.value.replaced.as_ref().map(|replaced| replaced.job));
+    }
+    jobs.into_iter().map(tag).collect()
+}
+
 /// One file of a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layer {

@@ -123,6 +123,17 @@ fn layers_are_kept_for_snapshots_and_running_jobs() {
 }
 
 #[test]
+fn staged_files_are_needed_while_their_job_is_open_or_has_committed_them() {
+    let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
+    change(&mut cluster, 1, |points| points.replacing = Some(operation_id(7)));
+    assert_eq!(needed_tags(&cluster.view), BTreeSet::from([tag(operation_id(7))]));
+    for (state, count) in [(OperationState::Running, 2), (OperationState::Cancelled, 1)] {
+        let cluster = with_work(cluster.clone(), state, DiskTask::Import);
+        assert_eq!(needed_tags(&cluster.view).len(), count);
+    }
+}
+
+#[test]
 fn a_second_revert_or_restore_needs_consent_unless_it_goes_back_to_undo() {
     let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);

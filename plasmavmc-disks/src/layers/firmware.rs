@@ -20,7 +20,6 @@ use plasmavmc_store::clock::{boottime_ms, wall_ms};
 use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 
-use super::stage::needed_tags;
 use super::{DiskManager, DisksError};
 use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive, parts_of};
 
@@ -243,7 +242,7 @@ impl DiskManager {
 
     pub(super) async fn remove_unused_firmware_snapshots(&self, vm: VmId, spec: &VmSpec) -> Result<(), DisksError> {
         if let Some(firmware) = self.context.ceph_firmware(vm, spec) {
-            let kept = || self.with_view(|view| &snapshots::kept_tags(view, vm) | &needed_tags(view));
+            let kept = || self.with_view(|view| &snapshots::kept_tags(view, vm) | &snapshots::needed_tags(view));
             return Ok(firmware.retain(kept).await?);
         }
         let Ok(files) = self.firmware_files(vm, spec) else {

@@ -18,7 +18,7 @@ use plasmavmc_core::{disk_space, snapshots};
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec};
+use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, VmId, VmSpec};
 
 use super::{DiskManager, DisksError, is_in_snapshot, own_disks, vm_spec};
 use crate::context::StorageError;
@@ -243,7 +243,7 @@ impl DiskManager {
                 if !staged.is_empty() {
                     // After listing the files: a job is stored before it creates a file.
                     self.sync_cache().await?;
-                    let needed = self.with_view(needed_tags);
+                    let needed = self.with_view(snapshots::needed_tags);
                     staged.retain(|(_, tag)| !needed.contains(tag));
                 }
                 for (path, _) in staged {
@@ -256,19 +256,6 @@ impl DiskManager {
             }
         }
     }
-}
-
-/// The tags of the jobs that are open, that have committed a replacement, or whose replaced files are kept.
-pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
-    let open = view
-        .unfinished_operations()
-        .filter(|it| matches!(it.task, Task::Disks { .. }));
-    let mut jobs: Vec<OperationId> = open.map(|it| it.id).collect();
-    for points in view.vms.values().filter_map(|vm| vm.restore_points.as_ref()) {
-        jobs.extend(points.value.replacing);
-        jobs.extend(points.value.replaced.as_ref().map(|replaced| replaced.job));
-    }
-    jobs.into_iter().map(snapshots::tag).collect()
 }
 
 impl StagedDisks {

@@ -12,9 +12,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use plasmavmc_core::disks::{self, Completion, Owner, OwnerInput, RETRY_PAUSE_MS, Role};
 use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::snapshots::scrub;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::space::{self, PoolSpaces};
+use plasmavmc_core::snapshots::{needed_tags, scrub};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
@@ -26,7 +26,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::round::Round;
 use super::checkpoint::WriteMonitor;
-use super::stage::needed_tags;
 use super::{DiskManager, DisksError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

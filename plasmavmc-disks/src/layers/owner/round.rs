@@ -29,7 +29,6 @@ use tokio::time::sleep;
 use crate::content::checksums::ChecksumTable;
 use crate::layers::checksums::{SealedLayers, remove_unused_tables};
 use crate::layers::seal::seal_chain;
-use crate::layers::stage::needed_tags;
 use crate::layers::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id, open_chains};
 use crate::locks::VmDiskLock;
 
@@ -258,7 +257,7 @@ impl<'a> Round<'a> {
         let (mut tables, mut has_all) = (Vec::new(), true);
         for disk in sealable {
             let (volume, driver) = (paths.volume(disk)?, disks.driver(disk)?);
-            let (trusted, jobs) = (disks.trusted_seals(vm), disks.with_view(needed_tags));
+            let (trusted, jobs) = (disks.trusted_seals(vm), disks.with_view(snapshots::needed_tags));
             if !driver.exists(&volume).await? {
                 has_all = false;
             } else if paths.has_layers(disk) {

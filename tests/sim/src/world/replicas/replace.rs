@@ -78,7 +78,7 @@ impl KeeperStep<'_> {
         };
         self.world.sites[self.site].storage.side_files.insert((vm, job), staged);
         let stop = ids::job(self.world.store.next_id());
-        Ok(Progress::Next(Phase::Replace(Replacing {
+        Ok(Progress::Next(Phase::Replace(Box::new(Replacing {
             replacement: Replacement {
                 vm,
                 job,
@@ -87,7 +87,7 @@ impl KeeperStep<'_> {
             },
             deadline_ms: self.world.now_ms + STOP_TIMEOUT_MS,
             error: None,
-        })))
+        }))))
     }
 
     fn next_replacement_step(&mut self, replacement: &Replacement) -> Result<Step, OperationError> {
@@ -99,7 +99,7 @@ impl KeeperStep<'_> {
     }
 
     pub fn step_replacement(&mut self, replacing: &Replacing) -> Result<Progress, OperationError> {
-        let mut next = replacing.clone();
+        let mut next = Box::new(replacing.clone());
         let end = |error: Option<OperationError>| Phase::Finish(error.map_or(Ok(String::new()), Err));
         Ok(match self.next_replacement_step(&replacing.replacement)? {
             Step::Wait if self.world.now_ms > replacing.deadline_ms => return Err(in_transition().into()),
@@ -109,13 +109,13 @@ impl KeeperStep<'_> {
                 Progress::Waits
             }
             Step::Wait => Progress::Waits,
-            Step::Stop(change) => Progress::Commit(change, Phase::Replace(next)),
+            Step::Stop(change) => Progress::commit(change, Phase::Replace(next)),
             Step::Commit(change) => {
                 next.replacement.staged = None;
-                Progress::Commit(self.falsify_replacement(change), Phase::Replace(next))
+                Progress::commit(self.falsify_replacement(change), Phase::Replace(next))
             }
-            Step::Start(change) => Progress::Commit(change, end(next.error)),
-            Step::GiveUp(change, refusal) => Progress::Commit(change, end(Some(refusal.into()))),
+            Step::Start(change) => Progress::commit(change, end(next.error)),
+            Step::GiveUp(change, refusal) => Progress::commit(change, end(Some(refusal.into()))),
             Step::Done => Progress::Next(end(next.error)),
         })
     }
@@ -174,15 +174,12 @@ impl KeeperStep<'_> {
     pub fn remove_stale_files(&mut self) {
         let (view, vm) = (self.view, self.vm);
         if !self.world.sites[self.site].storage.side_files.is_empty() && self.is_view_current() {
-            let points = snapshots::restore_points(view, vm);
-            let is_needed = |job| {
-                snapshots::disk_jobs(view, vm).any(|(it, _)| it.id == job)
-                    || points.replacing == Some(job)
-                    || points.disk_move.as_ref().is_some_and(|it| it.job == job)
-                    || points.replaced.as_ref().is_some_and(|it| it.job == job)
-            };
+            let mut needed = snapshots::needed_tags(view);
+            // The files in the new pool of a committed move count as side files here, until the move is finished.
+            let disk_move = snapshots::restore_points(view, vm).disk_move;
+            needed.extend(disk_move.map(|it| snapshots::tag(it.job)));
             let side_files = &mut self.world.sites[self.site].storage.side_files;
-            side_files.retain(|(of, job), _| *of != vm || is_needed(*job));
+            side_files.retain(|(of, job), _| *of != vm || needed.contains(&snapshots::tag(*job)));
         }
     }
 }
