@@ -91,11 +91,6 @@ pub fn join_refusals(refusals: &[PreflightError]) -> String {
     texts.join(" ")
 }
 
-/// The name of the TPM state directory. It contains the VM's ID, like its volume names, but cannot collide with them.
-pub fn tpm_state_name(vm: VmId) -> String {
-    format!("tpm.{vm}.state")
-}
-
 impl DiskContext {
     pub fn pools(&self) -> &Pools {
         &self.pools

@@ -17,14 +17,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plasmavmc_types::{Disk, ShortName};
+use plasmavmc_types::{Disk, FileKind, ShortName};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::argv::{
     VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options, sealed_layer_nodes, top_node,
 };
-use crate::images::layers::{LAYER_INFIX, MAX_LAYERS, OVERLAY_INFIX};
+use crate::images::layers::MAX_LAYERS;
 use crate::images::{ImageError, QemuImg, layers as files};
 use crate::pool_fs;
 use crate::qmp::{Qmp, QmpError};
@@ -292,17 +292,17 @@ pub async fn seal_offline(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, t
 }
 
 async fn create_overlay(qemu_img: &QemuImg, volume: &Path, tag: &str) -> Result<VolumeLayer, LayerError> {
-    let (path, written) = (files::sibling_path(volume, OVERLAY_INFIX, tag), volume.to_owned());
+    let (path, written) = (FileKind::Overlay.path(volume, tag), volume.to_owned());
     let size_bytes = blocking_io(move || crate::images::size_for_display(&written)).await?;
-    let sealed = files::sibling_path(volume, LAYER_INFIX, tag);
+    let sealed = FileKind::Layer.path(volume, tag);
     qemu_img.create_overlay(&path, &sealed, size_bytes).await?;
     let inode = tokio::fs::metadata(&path).await?.ino();
     Ok(VolumeLayer { path, inode })
 }
 
 async fn install_overlay(volume: &Path, tag: &str) -> io::Result<()> {
-    let sealed = files::sibling_path(volume, LAYER_INFIX, tag);
-    let overlay = files::sibling_path(volume, OVERLAY_INFIX, tag);
+    let sealed = FileKind::Layer.path(volume, tag);
+    let overlay = FileKind::Overlay.path(volume, tag);
     let volume = volume.to_owned();
     blocking_io(move || {
         pool_fs::hard_link(&volume, &sealed)?;

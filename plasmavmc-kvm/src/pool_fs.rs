@@ -6,10 +6,6 @@ use std::time::Duration;
 
 pub use plasmavmc_sandbox::pool_fs::*;
 
-/// Begins the name of a file that exists only for a moment, in a pool or in its directory of metadata. If a crash leaves
-/// one, the cleaner of the pool removes it. NFS has no unnamed files.
-pub const TEMPORARY_PREFIX: &str = ".plasmavmc-tmp-";
-
 /// Works on a path on a thread that may hang with the storage.
 pub async fn run<T: Send + 'static>(
     path: impl AsRef<Path>,

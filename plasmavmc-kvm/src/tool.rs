@@ -188,7 +188,7 @@ fn can_reach(path: &Path) -> bool {
 pub fn supports_unprivileged_tools(pool: &Path) -> io::Result<bool> {
     let directory = crate::pool_fs::pin(pool)?;
     let probe = tempfile::Builder::new()
-        .prefix(crate::pool_fs::TEMPORARY_PREFIX)
+        .prefix(&plasmavmc_types::FileKind::Temporary.name("", ""))
         .tempfile_in(&directory)?;
     Ok(Tool::job("qemu-img")
         .own_file(pool.join(probe.path().file_name().unwrap_or_default()), Access::Write)

@@ -15,6 +15,7 @@ mod conversions;
 mod cpu_features;
 mod devices;
 mod environments;
+mod file_names;
 mod guests;
 mod host;
 mod ids;
@@ -48,6 +49,7 @@ pub use devices::{
     VmDevice, whole_disk_id,
 };
 pub use environments::{CompletedScript, Environment, EnvironmentObject};
+pub use file_names::{FileKind, FileName, is_file_of_vm, is_tag, staging_tag};
 pub use guests::ReportedGuestInfo;
 pub use host::{
     CpuCapabilities, Departure, DeparturePolicy, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostInfo,

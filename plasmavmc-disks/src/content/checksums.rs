@@ -22,7 +22,7 @@ use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_sandbox::Access;
-use plasmavmc_types::Disk;
+use plasmavmc_types::{Disk, FileKind};
 use rustix::io::Errno;
 
 use super::{DiskTools, without_backing};
@@ -69,7 +69,7 @@ impl ChecksumTable {
 
     /// Has the entries of the layer below, while [`Self::absorb`] is under way.
     fn merging(&self) -> Self {
-        Self(self.0.with_added_extension("merging"))
+        Self(FileKind::Merging.path(&self.0, ""))
     }
 
     pub fn remove(&self) -> io::Result<()> {

@@ -16,7 +16,7 @@ use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Transaction, task};
-use plasmavmc_types::{AttemptId, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{AttemptId, PoolName, VmId, VmSpec, Volume, is_file_of_vm};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -235,8 +235,8 @@ impl DiskContext {
 
 /// Blocklists those of these dead clients that still have a lock on an image of the VM, or else have one open.
 async fn evict(ceph: &Ceph, vm: VmId, dead: &[&str], includes_watchers: bool) -> Result<(), CephError> {
-    let (mark, mut connected) = (format!(".{vm}"), BTreeSet::new());
-    for image in ceph.images().await?.iter().filter(|image| image.contains(&mark)) {
+    let mut connected = BTreeSet::new();
+    for image in ceph.images().await?.iter().filter(|image| is_file_of_vm(image, vm)) {
         connected.extend(if_found(ceph.lock_owners(image).await)?.unwrap_or_default());
         if includes_watchers {
             connected.extend(if_found(ceph.watchers(image).await)?.unwrap_or_default());

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_core::pools::is_vm_id_in_use;
 use plasmavmc_store::StoreError;
-use plasmavmc_types::{PoolName, VmId};
+use plasmavmc_types::{PoolName, VmId, is_file_of_vm};
 
 use crate::context::{DiskContext, StorageError};
 use crate::pools::ceph::CephError;
@@ -31,7 +31,6 @@ impl DiskContext {
     /// Fences the clients of a forgotten VM, and removes its firmware state and its images from these pools.
     pub async fn purge_from_ceph(&self, vm: VmId, pools: &BTreeSet<PoolName>) -> Result<(), PurgeError> {
         self.fence_old_writers(vm, pools.clone()).await?;
-        let mark = format!(".{vm}");
         for pool in pools {
             let Some(ceph) = self.pools.ceph(pool) else {
                 return Err(PoolError::Unknown { pool: pool.clone() }.into());
@@ -40,7 +39,7 @@ impl DiskContext {
             self.check_id_unused(vm).await?;
             ceph.remove_object(&firmware_object(vm)).await?;
             let mut images = ceph.images().await?;
-            images.retain(|image| image.contains(&mark));
+            images.retain(|image| is_file_of_vm(image, vm));
             // A volume is removed after its former images, so that it is listed until all is gone.
             while let Some(image) = images.pop() {
                 ceph.remove_checked(&image, move || self.check_id_unused(vm)).await?;

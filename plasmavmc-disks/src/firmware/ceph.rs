@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_types::{Disk, PoolName, VmId, VmSpec};
+use plasmavmc_types::{Disk, FileKind, PoolName, VmId, VmSpec};
 
 use super::{
     FirmwareFiles, FirmwareState, decode_archive, encode_archive, if_exists, only_parts, parts_of, write_state,
@@ -60,7 +60,7 @@ impl DiskContext {
 
 /// The file with the newest key that the local files have been saved as, or loaded from.
 fn version_path(files: &FirmwareFiles) -> PathBuf {
-    files.pools[0].join(format!("firmware.{}.version", files.vm))
+    files.pools[0].join(FileKind::Version.name(files.vm, ""))
 }
 
 impl CephFirmware<'_> {

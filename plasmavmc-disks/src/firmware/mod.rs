@@ -1,10 +1,6 @@
 //! The firmware state of a VM: its UEFI variables and the state of its TPM.
 //!
-//! ```text
-//!   uefi-vars.VM, tpm.VM.state/    what QEMU and swtpm use, in the pool of the first disk
-//!   firmware.VM.snapshot-TAG       an archive of both, as they were at a snapshot
-//!   firmware.VM.received           an archive from the primary that is not installed yet
-//! ```
+//! QEMU and swtpm use files in the pool of the first disk. Snapshots and replicas get archives of both.
 //! The functions that access a pool may hang with it.
 //!
 //! Must never: follow a link, or read without a limit. A guest that has taken over its swtpm controls that directory.
@@ -22,18 +18,17 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::tpm::check_entry_index;
 use plasmavmc_proto::node::FirmwareArchive;
-use plasmavmc_types::{FirmwarePart, PoolName, VmId, Volume};
+use plasmavmc_types::{FileKind, FirmwarePart, PoolName, VmId, Volume};
 use prost::Message;
 use rustix::fs::inotify;
 use tokio::sync::broadcast;
 use tokio::time::sleep;
 
-use crate::context::tpm_state_name;
 use crate::pools::Pools;
 use crate::pools::identity::replace_synced;
 
@@ -44,7 +39,6 @@ const TPM_PREFIX: &str = "tpm-";
 const TPM_KEYS: &str = "tpm-tpm2-00.permall";
 /// In the order of [`FirmwareFiles::live_paths`].
 const PARTS: [FirmwarePart; 2] = [FirmwarePart::UefiVars, FirmwarePart::Tpm];
-const SNAPSHOT_INFIX: &str = ".snapshot-";
 /// The variables have 528 KiB, and a full TPM has less than 200.
 const MAX_STATE_BYTES: usize = 1000 << 10;
 /// How often to read a state that keeps changing.
@@ -135,12 +129,12 @@ impl FirmwareFiles {
 
     /// The file with the UEFI variables, and the directory of the TPM.
     pub fn live_paths(&self) -> [PathBuf; 2] {
-        [Volume::uefi_vars_file(self.vm), tpm_state_name(self.vm)].map(|name| self.path(&name))
+        [Volume::uefi_vars_file(self.vm), FileKind::Tpm.name(self.vm, "")].map(|name| self.path(&name))
     }
 
     fn archive_path(&self, snapshot: Option<&str>) -> PathBuf {
-        let suffix = snapshot.map_or_else(|| ".received".to_owned(), |tag| format!("{SNAPSHOT_INFIX}{tag}"));
-        self.path(&format!("firmware.{}{suffix}", self.vm))
+        let kind = snapshot.map_or(FileKind::Received, |_| FileKind::Snapshot);
+        self.path(&kind.name(self.vm, snapshot.unwrap_or_default()))
     }
 
     fn open_live_files(&self) -> io::Result<Vec<(String, File)>> {
@@ -208,7 +202,7 @@ impl FirmwareFiles {
     pub fn add_missing(&self, state: FirmwareState, wanted: &BTreeSet<FirmwarePart>) -> io::Result<()> {
         let added = &(wanted & &parts_of(&state)) - &self.parts()?;
         let live = self.live_paths();
-        let partial = live.clone().map(|path| path.with_added_extension("partial"));
+        let partial = live.clone().map(|path| FileKind::Incomplete.path(&path, ""));
         remove_parts(&partial, &added)?;
         write_state(partial.clone(), only_parts(state, &added))?;
         // What has such a name is an empty file, or a directory without keys.
@@ -274,8 +268,8 @@ impl FirmwareFiles {
     /// Prepares the files that the job with this tag puts in place. Ignores other files of a backup.
     pub fn stage(&self, tag: &str, state: FirmwareState) -> io::Result<()> {
         write_state(
-            [Volume::uefi_vars_file(self.vm), tpm_state_name(self.vm)]
-                .map(|name| layers::sibling_path(&self.pools[0].join(name), NEXT_INFIX, tag)),
+            [Volume::uefi_vars_file(self.vm), FileKind::Tpm.name(self.vm, "")]
+                .map(|name| FileKind::Next.path(&self.pools[0].join(name), tag)),
             state,
         )
     }
@@ -292,12 +286,9 @@ impl FirmwareFiles {
     pub fn list_snapshots(&self) -> io::Result<BTreeMap<String, PathBuf>> {
         let mut found = BTreeMap::new();
         for pool in &self.pools {
-            let paths = layers::list_sibling_files(&pool.join(format!("firmware.{}", self.vm)), SNAPSHOT_INFIX)?;
-            found.extend(
-                paths
-                    .into_iter()
-                    .filter_map(|path| Some((layers::parse_tag(&path, SNAPSHOT_INFIX)?.to_owned(), path))),
-            );
+            for path in layers::list_sibling_files(&pool.join(self.vm.to_string()), FileKind::Snapshot)? {
+                found.insert(FileKind::Snapshot.id_in(&path).unwrap_or_default().to_owned(), path);
+            }
         }
         Ok(found)
     }
@@ -305,7 +296,7 @@ impl FirmwareFiles {
     /// Keeps the state beside disks that were moved aside, which may be encrypted with it.
     pub fn move_aside(&self) -> io::Result<()> {
         for path in self.live_paths() {
-            let mut names = (1..=u16::MAX).map(|number| path.with_added_extension(format!("aside-{number}")));
+            let mut names = (1..=u16::MAX).map(|number| FileKind::Aside.path(&path, number));
             if_exists(pool_fs::rename(
                 &path,
                 names.find(|name| !name.exists()).ok_or(io::ErrorKind::AlreadyExists)?,

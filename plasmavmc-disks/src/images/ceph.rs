@@ -7,7 +7,7 @@ use crate::content::DiskTools;
 use crate::pools::ceph::{Ceph, CephError};
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::QemuImg;
-use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation, Progress, ShortName};
+use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation, FileKind, Progress, ShortName};
 
 use super::ImageManager;
 use crate::pools::BASE_SNAPSHOT;
@@ -35,7 +35,7 @@ impl ImageManager {
         let mut reader = DiskTools { qemu_img }
             .open_reader(&disk, &VmResources::default(), None)
             .await?;
-        let partial = format!("{volume}.import-{}", self.deps.host);
+        let partial = FileKind::Import.name(volume, self.deps.host);
         ceph.remove(&partial).await?;
         ceph.create(&partial, reader.size_bytes()).await?;
         let image = ResolvedImage {
@@ -80,9 +80,8 @@ pub(super) async fn remove_images(ceph: &Ceph, unused: &BTreeSet<ShortName>) -> 
         return Ok(());
     }
     let is_unused = |image: &&String| {
-        unused
-            .iter()
-            .any(|it| image.split(".import-").next() == Some(it.as_str()))
+        let name = FileKind::Import.parse(image).map_or(image.as_str(), |it| it.base);
+        unused.iter().any(|it| it.as_str() == name)
     };
     for image in ceph.images().await?.iter().filter(is_unused) {
         ceph.remove(image).await?;

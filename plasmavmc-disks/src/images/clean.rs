@@ -14,14 +14,14 @@ use plasmavmc_images::import::remove_leftovers;
 use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::failpoint;
-use plasmavmc_types::{PoolName, ShortName, VmId};
+use plasmavmc_types::{FileKind, PoolName, ShortName, VmId};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{ImageManager, PARTIAL_PREFIX};
+use super::ImageManager;
 use crate::pools::identity::METADATA_DIR;
+use crate::pools::remove_replica_meta_in;
 use crate::pools::storage::StorageLocation;
-use crate::pools::{REPLICA_META_PREFIX, remove_replica_meta_in, replica_meta_name};
 
 /// How often to look for what a crash left behind.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
@@ -140,8 +140,8 @@ fn vms_with_only_replica_meta(directory: &Path) -> io::Result<BTreeSet<VmId>> {
     let (mut with_meta, mut with_files) = (BTreeSet::new(), BTreeSet::new());
     for entry in pool_fs::read_dir(directory)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        match name.strip_prefix(REPLICA_META_PREFIX) {
-            Some(id) => with_meta.extend(id.parse::<VmId>().ok().filter(|vm| replica_meta_name(*vm) == name)),
+        match FileKind::ReplicaMeta.parse(&name) {
+            Some(meta) => with_meta.extend(meta.base.parse::<VmId>().ok()),
             None => with_files.extend(name.split('.').filter_map(|part| part.parse::<VmId>().ok())),
         }
     }
@@ -162,7 +162,7 @@ fn clean_pool(
     let mut files: Vec<PathBuf> = Vec::new();
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
-        if !entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX) {
+        if FileKind::Download.parse(&entry.file_name().to_string_lossy()).is_none() {
             files.push(entry.path());
             continue;
         }
@@ -183,7 +183,7 @@ fn clean_pool(
     let mut bases = BTreeSet::new();
     let is_raw = |path: &Path| name_of(path).is_some_and(|name| raw.contains(&name));
     for path in others.iter().filter(|path| !is_raw(path) && path.is_file()) {
-        let base = match layers::parse_tag(path, layers::LAYER_INFIX) {
+        let base = match FileKind::Layer.id_in(path) {
             Some(_) => layers::layer_backing(path),
             None => match backing_name(path) {
                 // It only begins like a qcow2 file. A guest can write that into a raw disk that no record knows.
@@ -215,7 +215,7 @@ fn remove_temporary_files(directory: &Path) -> io::Result<()> {
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
-        if name.to_string_lossy().starts_with(pool_fs::TEMPORARY_PREFIX)
+        if FileKind::Temporary.parse(&name.to_string_lossy()).is_some()
             && entry.metadata().is_ok_and(|found| found.is_file())
             && pool_fs::is_older(&entry, TEMPORARY_FILE_RETENTION)
         {
@@ -236,7 +236,7 @@ mod tests {
         let pool = tempfile::tempdir().unwrap();
         let [bare, whole] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
         for vm in [bare, whole] {
-            std::fs::create_dir(pool.path().join(replica_meta_name(vm))).unwrap();
+            std::fs::create_dir(pool.path().join(FileKind::ReplicaMeta.name(vm, ""))).unwrap();
         }
         std::fs::write(pool.path().join(format!("root.{whole}")), "").unwrap();
         assert_eq!(vms_with_only_replica_meta(pool.path()).unwrap(), BTreeSet::from([bare]));
@@ -246,7 +246,7 @@ mod tests {
     fn temporary_files_that_a_crash_has_left_are_removed() {
         let pool = tempfile::tempdir().unwrap();
         std::fs::create_dir(pool.path().join(METADATA_DIR)).unwrap();
-        let prefix = pool_fs::TEMPORARY_PREFIX;
+        let prefix = FileKind::Temporary.name("", "");
         let files = [
             (format!("{prefix}old"), 3600, false),
             (format!("{METADATA_DIR}/{prefix}old"), 3600, false),

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use chainfire::kv::Kv;
 use plasmavmc_images::catalogue::Catalogue;
-use plasmavmc_types::{HostId, ImageName, PoolName};
+use plasmavmc_types::{FileKind, HostId, ImageName, PoolName};
 use rustls::ClientConfig;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -36,9 +36,6 @@ use plasmavmc_store::{Cache, task};
 
 pub use copy::ImageCopyError;
 pub use pull::{Download, ImagePull, PullError, PullSource};
-
-/// Files under construction have this prefix, which no image and no volume has.
-const PARTIAL_PREFIX: &str = ".download-";
 
 /// The images of this host. Clones share everything.
 #[derive(Debug, Clone)]
@@ -106,6 +103,6 @@ impl ImageManager {
 
     /// The name of a file under construction in a pool. Two hosts that share a pool have different ones.
     fn partial_file_name(&self, name: &str) -> String {
-        format!("{PARTIAL_PREFIX}{name}-{}", self.deps.host)
+        FileKind::Download.name(format!("{name}-{}", self.deps.host), "")
     }
 }

@@ -1,9 +1,5 @@
 //! The checksums of the sealed layers of one disk: records, compares and verifies them, and plans repairs.
 //!
-//! ```text
-//!   .copy.<vm>/POOL.VOLUME.checksums-TAG    the table of a layer
-//!   .copy.<vm>/POOL.VOLUME.suspects-INODE   the clusters that were damaged below that file, until they were repaired
-//! ```
 //! Must never: change an entry before the store says so; take the VM's lock to answer a comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +14,13 @@ use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::argv::VolumeLayer;
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::storage_daemon::ReplicaError;
 use plasmavmc_proto::node::{CompareChecksumsRequest, CompareChecksumsResponse};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, HostId, OperationId, VmId, VmSpec};
+use plasmavmc_types::{Disk, FileKind, HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 
 use super::pacer::Pacer;
@@ -32,8 +28,6 @@ use super::peer::{invalid_message, parse_id};
 use super::{DiskManager, DisksError, VmPaths, is_in_snapshot, layer_tag, layered_disks};
 use crate::content::checksums::{ChecksumTable, Expected, RepairPlan, SealedLayer, Source};
 
-const TABLE_INFIX: &str = ".checksums-";
-const SUSPECTS_INFIX: &str = ".suspects-";
 /// After this time, checkpoints and merges get their turn.
 const SLICE: Duration = Duration::from_secs(20);
 /// For scrubs that nobody waits for.
@@ -58,9 +52,7 @@ pub(super) async fn remove_unused_tables(used: Vec<PathBuf>) -> std::io::Result<
         let listed = directories.into_iter().filter(|it| it.exists()).map(pool_fs::read_dir);
         for entry in listed.collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
             let path = entry?.path();
-            let is_table = [TABLE_INFIX, SUSPECTS_INFIX]
-                .iter()
-                .any(|kind| layers::parse_tag(&path, kind).is_some());
+            let is_table = FileKind::Checksums.id_in(&path).is_some() || FileKind::Suspects.id_in(&path).is_some();
             if is_table && !used.contains(&path) {
                 ChecksumTable(path).remove()?;
             }
@@ -78,7 +70,7 @@ impl<'a> SealedLayers<'a> {
             .ok_or_else(|| DisksError::NoDisk(disk.name.to_string()))?;
         // Whoever can merge the layers has to find their tables.
         let directory = match disks.context.pools().is_shared(&own.pool) {
-            true => paths.volume(disk)?.with_file_name(crate::pools::replica_meta_name(vm)),
+            true => paths.volume(disk)?.with_file_name(FileKind::ReplicaMeta.name(vm, "")),
             false => disks.replica_meta_dir(vm, &disks.created_spec(vm)?).await?,
         };
         Ok(Self {
@@ -91,13 +83,12 @@ impl<'a> SealedLayers<'a> {
     }
 
     pub fn table(&self, tag: &str) -> ChecksumTable {
-        ChecksumTable(layers::sibling_path(&self.tables, TABLE_INFIX, tag))
+        ChecksumTable(FileKind::Checksums.path(&self.tables, tag))
     }
 
     /// An inode stays the same when its file is sealed.
     fn suspects_of(&self, layer: &VolumeLayer) -> ChecksumTable {
-        let tag = format!("{:032x}", layer.inode);
-        ChecksumTable(layers::sibling_path(&self.tables, SUSPECTS_INFIX, &tag))
+        ChecksumTable(FileKind::Suspects.path(&self.tables, format!("{:032x}", layer.inode)))
     }
 
     /// Each one comes after its backing layers.
@@ -108,10 +99,7 @@ impl<'a> SealedLayers<'a> {
 
     async fn chain(&self, tag: &str) -> Result<Vec<VolumeLayer>, DisksError> {
         let tag = tag.to_owned();
-        let read = move |volume: &std::path::Path| match tag.as_str() {
-            ACTIVE => layers::read_chain(volume),
-            tag => layers::read_chain_from(volume, &layers::sibling_path(volume, LAYER_INFIX, tag)),
-        };
+        let read = move |volume: &std::path::Path| layers::read_chain_from(volume, &layers::layer_path(volume, &tag));
         self.paths.run_io(self.disk, read).await
     }
 

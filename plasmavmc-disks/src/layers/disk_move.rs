@@ -22,14 +22,14 @@ use plasmavmc_core::disks::moving::{self, CompletionFacts, CompletionStep, Moved
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::disk_move::{self, moved_disk};
 use plasmavmc_core::snapshots::tree::{ACTIVE, LayerTree};
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, PART_INFIX};
+use plasmavmc_kvm::images::layers::{self, MAX_LAYERS};
 use plasmavmc_kvm::images::{backing_name, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, FileKind, PoolName, VmId, VmSpec, Volume};
 use rustix::fs::OFlags;
 
 use super::checksums::SealedLayers;
@@ -108,8 +108,8 @@ impl<'a> DiskMover<'a> {
         self.paths.volume(&moved_disk(source, &self.record.pool))
     }
 
-    fn new_file(&self, source: &Disk, kind: &str) -> Result<PathBuf, PreflightError> {
-        Ok(layers::sibling_path(&self.new_volume(source)?, kind, &self.tag))
+    fn new_file(&self, source: &Disk, kind: FileKind) -> Result<PathBuf, PreflightError> {
+        Ok(kind.path(&self.new_volume(source)?, &self.tag))
     }
 
     async fn check_space(&self, bytes: u64) -> Result<(), DisksError> {
@@ -179,7 +179,7 @@ impl<'a> DiskMover<'a> {
             )));
         }
         self.checked_size(source).await?;
-        let staged = self.new_file(source, NEXT_INFIX)?;
+        let staged = self.new_file(source, FileKind::Next)?;
         let left = move |old: &Path| Ok(layers::used_bytes(old)?.saturating_sub(layers::sibling_bytes(&staged)));
         self.paths.run_io(source, left).await
     }
@@ -210,7 +210,7 @@ impl<'a> DiskMover<'a> {
     pub async fn stage_layers(&self) -> Result<(), DisksError> {
         for source in &self.record.sources {
             let tree = self.disks.settled_tree(self.vm, &self.paths, source).await?;
-            self.copy_layers(source, tree, &self.new_file(source, NEXT_INFIX)?)
+            self.copy_layers(source, tree, &self.new_file(source, FileKind::Next)?)
                 .await?;
         }
         Ok(())
@@ -219,14 +219,14 @@ impl<'a> DiskMover<'a> {
     /// Creates the files that the guest writes after the move.
     pub async fn stage_overlays(&self) -> Result<(), DisksError> {
         for source in &self.record.sources {
-            let staged = self.new_file(source, NEXT_INFIX)?;
+            let staged = self.new_file(source, FileKind::Next)?;
             // A start may have grown the disk since the last call.
             pool_fs::run(staged.clone(), |staged| layers::remove_if_exists(&staged)).await?;
             let size_bytes = self.checked_size(source).await?;
             self.disks
                 .context
                 .qemu_img
-                .create_overlay(&staged, &self.new_file(source, LAYER_INFIX)?, size_bytes)
+                .create_overlay(&staged, &self.new_file(source, FileKind::Layer)?, size_bytes)
                 .await?;
             if source.cache.is_direct() {
                 let flags = OFlags::RDONLY | OFlags::DIRECT;
@@ -248,7 +248,7 @@ impl<'a> DiskMover<'a> {
         for source in self.record.sources.iter().filter(|disk| self.paths.has_layers(disk)) {
             let volume = match self.copies_content {
                 true => self.paths.volume(source)?,
-                false => self.new_file(source, NEXT_INFIX)?,
+                false => self.new_file(source, FileKind::Next)?,
             };
             let paths = VmPaths(self.paths.0.with_image_files(&source.location, &volume, &[]));
             let sealed = SealedLayers::new(self.disks, self.vm, &paths, source).await?;
@@ -347,7 +347,7 @@ impl<'a> DiskMover<'a> {
     async fn observe(&self, source: &Disk) -> Result<MovedDisk, DisksError> {
         let (moved, last) = (
             moved_disk(source, &self.record.pool),
-            self.new_file(source, LAYER_INFIX)?,
+            self.new_file(source, FileKind::Layer)?,
         );
         let is_renamed = self.exists(&moved).await?;
         let machine = self.disks.adopted_machine(self.vm)?;
@@ -412,7 +412,7 @@ impl<'a> DiskMover<'a> {
         let current = disks.replica_meta_dir(self.vm, &spec).await?;
         let is_there = |disk: &Disk| self.paths.volume(disk).is_ok_and(|it| it.parent() == current.parent());
         if let Some((disk, _)) = moves.first().filter(|_| !spec.disks.iter().any(is_there)) {
-            let name = crate::pools::replica_meta_name(self.vm);
+            let name = FileKind::ReplicaMeta.name(self.vm, "");
             self.paths
                 .run_io(disk, move |volume| {
                     pool_fs::create_dir_all(&volume.with_file_name(name), 0o777)
@@ -473,9 +473,8 @@ impl<'a> DiskMover<'a> {
             if source.own_volume().is_some_and(stays) {
                 continue;
             }
-            let replica_meta = crate::pools::replica_meta_name(self.vm);
-            let remove =
-                |old: &Path| pool_fs::if_exists(pool_fs::remove_dir_all(old.with_file_name(replica_meta)));
+            let vm = self.vm;
+            let remove = move |old: &Path| crate::pools::remove_replica_meta_in(old.parent().unwrap_or(old), vm);
             self.paths.run_io(source, remove).await?;
         }
         Ok(())
@@ -486,8 +485,7 @@ impl<'a> DiskMover<'a> {
         let old = self.paths.volume(source)?;
         for tag in tree.0.keys() {
             if tag != ACTIVE {
-                self.copy_layer(layers::sibling_path(&old, LAYER_INFIX, tag), volume, tag)
-                    .await?;
+                self.copy_layer(FileKind::Layer.path(&old, tag), volume, tag).await?;
             }
         }
         Ok(())
@@ -495,10 +493,7 @@ impl<'a> DiskMover<'a> {
 
     /// Makes a file the layer of a volume, unless that exists. It gets its name only after it is flushed.
     async fn copy_layer(&self, from: PathBuf, volume: &Path, tag: &str) -> Result<(), DisksError> {
-        let (to, part) = (
-            layers::sibling_path(volume, LAYER_INFIX, tag),
-            layers::sibling_path(volume, PART_INFIX, tag),
-        );
+        let (to, part) = (FileKind::Layer.path(volume, tag), FileKind::Part.path(volume, tag));
         if tokio::fs::try_exists(&to).await? {
             return Ok(());
         }

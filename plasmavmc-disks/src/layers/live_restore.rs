@@ -25,10 +25,10 @@ use plasmavmc_core::snapshots;
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_kvm::channel::Listener;
 use plasmavmc_kvm::file;
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::nbd::NbdSession;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, LiveRestore, OperationId, VmId};
+use plasmavmc_types::{Disk, FileKind, LiveRestore, OperationId, VmId};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -281,6 +281,6 @@ impl Restorer {
         }
         discard_part_on_error(&part(saved), writer.finish().await).await?;
         let _lock = self.disks.context.vm_locks.lock(self.vm).await;
-        rename(part(saved), layers::sibling_path(&volume, LAYER_INFIX, &tag)).await
+        rename(part(saved), FileKind::Layer.path(&volume, &tag)).await
     }
 }

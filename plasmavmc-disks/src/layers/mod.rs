@@ -48,7 +48,7 @@ use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::storage_daemon::ReplicaError;
 use plasmavmc_types::{
-    Disk, DiskFormat, HostId, OperationError, OperationId, PoolName, Reason, Snapshot, VmId, VmSpec,
+    Disk, DiskFormat, FileKind, HostId, OperationError, OperationId, PoolName, Reason, Snapshot, VmId, VmSpec,
 };
 use rustls::ClientConfig;
 
@@ -224,14 +224,10 @@ impl VmPaths {
     pub async fn resume_part(&self, disk: &Disk, key: &str) -> Result<u64, DisksError> {
         let key = key.to_owned();
         self.run_io(disk, move |volume| {
-            let offset = |part: &PathBuf| {
-                u64::from_str_radix(layers::parse_tag(part, layers::PART_INFIX)?.strip_prefix(&key)?, 16).ok()
-            };
-            match layers::list_sibling_files(volume, layers::PART_INFIX)?
-                .iter()
-                .find_map(offset)
-            {
-                None | Some(0) => layers::remove_siblings(volume, &[layers::PART_INFIX]).map(|()| 0),
+            let offset = |part: &PathBuf| u64::from_str_radix(FileKind::Part.id_in(part)?.strip_prefix(&key)?, 16).ok();
+            let parts = layers::list_sibling_files(volume, FileKind::Part)?;
+            match parts.iter().find_map(offset) {
+                None | Some(0) => layers::remove_siblings(volume, &[FileKind::Part]).map(|()| 0),
                 // The last writer may have died before it learned of a failed flush.
                 Some(saved) => layers::drop_page_cache(&layers::part_path(volume, &key, saved)).map(|()| saved),
             }
@@ -260,7 +256,7 @@ pub(crate) async fn discard_part_on_error<E>(part: &Path, written: Result<(), E>
 }
 
 fn layer_tag(layer: &VolumeLayer) -> &str {
-    layers::parse_tag(&layer.path, layers::LAYER_INFIX).unwrap_or_default()
+    FileKind::Layer.id_in(&layer.path).unwrap_or_default()
 }
 
 /// The disks that a VM writes, and that are volumes.

@@ -18,11 +18,11 @@ use plasmavmc_core::{disk_space, snapshots};
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, VmId, VmSpec};
+use plasmavmc_types::{Disk, FileKind, OperationId, PoolName, ReplacedDisks, Snapshot, VmId, VmSpec};
 
 use super::{DiskManager, DisksError, is_in_snapshot, own_disks, vm_spec};
 use crate::context::StorageError;
-use crate::pools::driver::{PoolDriver, staged_path};
+use crate::pools::driver::PoolDriver;
 
 /// The free space of the pools is looked at after so many bytes.
 const SPACE_CHECK_BYTES: usize = 32 << 20;
@@ -82,9 +82,9 @@ impl DiskManager {
             if is_new && driver.exists(&volume).await? {
                 return Err(DisksError::Exists(volume));
             }
-            let next = staged_path(&volume, &tag);
+            let next = FileKind::Next.path(&volume, &tag);
             if is_live {
-                let layer = layers::sibling_path(&volume, layers::LAYER_INFIX, &tag);
+                let layer = FileKind::Layer.path(&volume, &tag);
                 self.context
                     .qemu_img
                     .create_overlay(&next, &layer, disk.size_mb << 20)
@@ -213,7 +213,7 @@ impl DiskManager {
             if place.0.restoring.contains(&disk.location) {
                 // The replaced disks have their own links.
                 place
-                    .run_io(disk, |volume| layers::remove_siblings(volume, &[layers::LAYER_INFIX]))
+                    .run_io(disk, |volume| layers::remove_siblings(volume, &[FileKind::Layer]))
                     .await?;
             } else if tokio::fs::try_exists(place.volume(disk)?).await? {
                 place.remove_unused(disk, &self.trusted_seals(vm)).await?;

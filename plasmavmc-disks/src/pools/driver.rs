@@ -14,7 +14,6 @@ use crate::content::{DiskReader, DiskWriter};
 use crate::pools::ceph::CephError;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
-use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::images::{DiskContent, ImageError, QemuImg};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, PreparedSeal};
 use plasmavmc_kvm::refused::PreflightError;
@@ -169,9 +168,4 @@ impl Drivers {
             DiskLocation::File { .. } => Err(io::Error::from(io::ErrorKind::Unsupported).into()),
         }
     }
-}
-
-/// The volume that a job prepares in order to replace this one.
-pub fn staged_path(volume: &Path, tag: &str) -> PathBuf {
-    layers::sibling_path(volume, NEXT_INFIX, tag)
 }

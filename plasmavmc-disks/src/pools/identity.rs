@@ -14,8 +14,8 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
-use plasmavmc_kvm::pool_fs::{self, TEMPORARY_PREFIX, if_exists};
-use plasmavmc_types::{PoolId, PoolName};
+use plasmavmc_kvm::pool_fs::{self, if_exists};
+use plasmavmc_types::{FileKind, PoolId, PoolName};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -159,7 +159,7 @@ pub fn check_mounted(directory: &Path) -> io::Result<()> {
 
 /// Replaces a file durably, or not at all. Only the server can read it.
 pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let unfinished = path.with_file_name(format!("{TEMPORARY_PREFIX}{}", Uuid::new_v4()));
+    let unfinished = path.with_file_name(FileKind::Temporary.name(Uuid::new_v4(), ""));
     let written = write_synced(&unfinished, 0o600, bytes).and_then(|()| pool_fs::rename(&unfinished, path));
     if written.is_err() {
         // A leftover temporary file does no harm.
@@ -185,7 +185,7 @@ fn create_id(directory: &Path) -> io::Result<PoolId> {
     let marks = directory.join(METADATA_DIR);
     pool_fs::create_dir_all(&marks, 0o777)?;
     let id = PoolId::from_uuid(Uuid::new_v4());
-    let (path, unfinished) = (marks.join(POOL_ID_FILE), marks.join(format!("{TEMPORARY_PREFIX}{id}")));
+    let (path, unfinished) = (marks.join(POOL_ID_FILE), marks.join(FileKind::Temporary.name(id, "")));
     write_synced(&unfinished, 0o666, &serde_json::to_vec(&PoolIdFile { id })?)?;
     let linked = match pool_fs::hard_link(&unfinished, &path) {
         // Not every file system has hard links; only pools that hosts share need them.

@@ -1,9 +1,5 @@
-//! Where the volumes of a pool are on this host.
+//! Where the volumes of a pool are on this host. [`FileKind`] has the names of its files.
 //!
-//! ```text
-//!   <pool>/debian              an image: people put it there, VMs only read it, and disks are clones of it
-//!   <pool>/web-disk0.<vm id>   a volume that was created for one VM, and that no other VM can name
-//! ```
 //! Must never: let a volume's name lead out of its pool (a [`plasmavmc_types::ShortName`] has no slash and no dot, and
 //! [`pool_fs`] refuses links); use a pool whose file system is not mounted.
 
@@ -24,7 +20,9 @@ use crate::pools::ceph::Ceph;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
 use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, DiskLocation, PoolCapabilities, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{
+    Disk, DiskLocation, FileKind, PoolCapabilities, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume, is_file_of_vm,
+};
 use tokio::sync::watch;
 
 use crate::pools::identity::{ExpectedPoolIds, PoolError};
@@ -57,7 +55,6 @@ pub type PoolMap = BTreeMap<PoolName, LocalPool>;
 
 /// The snapshot of an image in Ceph that disks are clones of.
 pub(crate) const BASE_SNAPSHOT: &str = "base";
-pub(crate) const REPLICA_META_PREFIX: &str = ".copy.";
 
 /// The pools of this host. They change when the cluster adds or removes one.
 #[derive(Debug, Clone, Default)]
@@ -323,10 +320,9 @@ fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
 
 /// Removes every file with the id of a VM in its name, including partial ones, and the state of its TPM.
 pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
-    let mark = format!(".{vm}");
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().contains(&mark) {
+        if is_file_of_vm(&entry.file_name().to_string_lossy(), vm) {
             // This removes a plain file, too. Another host may have removed it already.
             if_exists(pool_fs::remove_dir_all(entry.path()))?;
         }
@@ -335,20 +331,17 @@ pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
     pool_fs::open(directory)?.sync_all()
 }
 
-pub fn replica_meta_name(vm: VmId) -> String {
-    format!("{REPLICA_META_PREFIX}{vm}")
-}
-
 /// Removes the directory of [`replica_meta_dir`] from a pool, unless another host has.
 pub fn remove_replica_meta_in(directory: &Path, vm: VmId) -> io::Result<()> {
-    if_exists(pool_fs::remove_dir_all(directory.join(replica_meta_name(vm)))).map(drop)
+    let path = directory.join(FileKind::ReplicaMeta.name(vm, ""));
+    if_exists(pool_fs::remove_dir_all(path)).map(drop)
 }
 
 /// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons. It stays in
 /// its pool when disks are added and removed. May hang with the storage.
 pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
     let own = spec.own_pools();
-    let path = |pool: &PoolName| Some(pools.directory(pool)?.join(replica_meta_name(vm)));
+    let path = |pool: &PoolName| Some(pools.directory(pool)?.join(FileKind::ReplicaMeta.name(vm, "")));
     let local = pools.locations().map(|(pool, _)| pool);
     let local: Vec<PoolName> = local.filter(|pool| !pools.is_shared(pool)).collect();
     own.iter()

@@ -11,10 +11,9 @@ use std::path::Path;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::discard::{self, ResyncSpace};
 use plasmavmc_core::snapshots::restore_points;
-use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_kvm::argv::VolumeLayer;
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, PART_INFIX, SYNC_INFIX};
-use plasmavmc_types::{HostId, VmId, VmSpec};
+use plasmavmc_kvm::images::layers;
+use plasmavmc_types::{FileKind, HostId, VmId, VmSpec};
 use tokio::time::Instant;
 
 use super::files::ReplicaFiles;
@@ -53,11 +52,7 @@ pub(super) async fn measure_disks(
         for tags in tree.whole_transfers(&trusted) {
             let mut run = Vec::new();
             for tag in tags {
-                let path = if tag == ACTIVE {
-                    volume.clone()
-                } else {
-                    layers::sibling_path(&volume, LAYER_INFIX, &tag)
-                };
+                let path = layers::layer_path(&volume, &tag);
                 let inode = tokio::fs::metadata(&path).await?.ino();
                 run.push(VolumeLayer { path, inode });
             }
@@ -119,7 +114,7 @@ pub(super) async fn discard_if_due(
 /// The space that deleting a volume frees. A file with a second link stays, for an undo.
 fn unshared_bytes(volume: &Path) -> io::Result<u64> {
     let mut files = vec![volume.to_owned()];
-    for kind in [LAYER_INFIX, PART_INFIX, SYNC_INFIX] {
+    for kind in [FileKind::Layer, FileKind::Part, FileKind::Sync] {
         files.extend(layers::list_sibling_files(volume, kind)?);
     }
     let mut bytes = 0;

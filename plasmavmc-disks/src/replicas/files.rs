@@ -24,7 +24,7 @@ use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, StallWatch};
 use plasmavmc_proto::node::OpenReplicaResponse;
-use plasmavmc_types::{HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume};
+use plasmavmc_types::{FileKind, HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume, is_tag};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -266,8 +266,8 @@ impl ReplicaFiles {
         let Some(tag) = if_exists(pool_fs::read_to_string(&marker))? else {
             return Ok(());
         };
-        for volume in self.paths.iter().filter(|_| layers::is_tag(&tag)) {
-            let overlay = layers::sibling_path(volume, layers::SYNC_INFIX, &tag);
+        for volume in self.paths.iter().filter(|_| is_tag(&tag)) {
+            let overlay = FileKind::Sync.path(volume, &tag);
             if_exists(pool_fs::rename(overlay, volume))?;
         }
         self.sync_directories()?;
@@ -281,7 +281,7 @@ impl ReplicaFiles {
             Ok(files
                 .paths
                 .iter()
-                .try_for_each(|path| layers::remove_siblings(path, &[layers::SYNC_INFIX]))?)
+                .try_for_each(|path| layers::remove_siblings(path, &[FileKind::Sync]))?)
         })
         .await
     }
@@ -295,7 +295,7 @@ impl ReplicaFiles {
             }
         }
         self.firmware.run_io(FirmwareFiles::move_aside).await?;
-        let unfinished = [layers::PART_INFIX, layers::SYNC_INFIX];
+        let unfinished = [FileKind::Part, FileKind::Sync];
         self.run_blocking(move |files| {
             Ok(files
                 .paths

@@ -14,14 +14,13 @@ use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::replicas::{ReplicaSet, describe_replication, primary, record, replica};
 use plasmavmc_core::snapshots::{edit_restore_points, scrub};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::Replication;
 use plasmavmc_proto::node::StoreFirmwareStateRequest;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, WriteError, task};
-use plasmavmc_types::{BootId, HostId, QemuRunState, ReplicaEpoch, ReplicaState, VmId, VmSpec};
+use plasmavmc_types::{BootId, HostId, QemuRunState, ReplicaEpoch, ReplicaState, VmId, VmSpec, is_tag};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -171,7 +170,7 @@ impl Keeper {
         let spec = spec.ok_or_else(|| KeeperError::Peer("the VM or its replica has moved".to_owned()))?;
         let version = (request.revision, request.sent_at_ms);
         match &request.snapshot {
-            Some(tag) if layers::is_tag(tag) => {}
+            Some(tag) if is_tag(tag) => {}
             None if version >= self.firmware_version => self.firmware_version = version,
             _ => return Err(invalid_message().into()),
         }

@@ -15,7 +15,7 @@ use plasmavmc_core::disks::compare::LOST;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, SYNC_INFIX};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::replicas::ReplicaName;
@@ -24,7 +24,7 @@ use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{LayerExtent, LayerHeader, OpenReplicaResponse, SealList, SyncReplicaRequest};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId};
+use plasmavmc_types::{Disk, DiskFormat, FileKind, HostId, OperationId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -204,7 +204,7 @@ impl LayerReceiver {
         self.manager.sync_cache().await?;
         for disk in layered_disks(&self.files.spec) {
             let volume = self.paths.volume(disk)?;
-            let is_new = |tag: &str| self.received.contains(&layers::sibling_path(&volume, LAYER_INFIX, tag));
+            let is_new = |tag: &str| self.received.contains(&FileKind::Layer.path(&volume, tag));
             let mut trusted = self.manager.trusted_seals(self.files.vm);
             trusted.tags.retain(|tag, seal| {
                 let is_replaced =
@@ -231,10 +231,6 @@ impl LayerReceiver {
         Ok(())
     }
 
-    fn path(&self, disk: &Disk, kind: &str, tag: &str) -> Result<PathBuf, DisksError> {
-        Ok(layers::sibling_path(&self.paths.volume(disk)?, kind, tag))
-    }
-
     /// Returns the offset from which extents are needed.
     async fn begin_layer(&mut self, header: &LayerHeader) -> Result<u64, DisksError> {
         let disk = self
@@ -246,9 +242,10 @@ impl LayerReceiver {
             size_mb: header.size_bytes.div_ceil(1 << 20),
             ..disk.ok_or_else(invalid_message)?.clone()
         };
+        let volume = self.paths.volume(disk)?;
         let destination = match &header.seal {
-            Some(seal) => self.path(disk, LAYER_INFIX, &snapshots::tag(parse_id(seal)?))?,
-            None => self.path(disk, SYNC_INFIX, &self.tag)?,
+            Some(seal) => FileKind::Layer.path(&volume, snapshots::tag(parse_id(seal)?)),
+            None => FileKind::Sync.path(&volume, &self.tag),
         };
         let base = match &header.base {
             Some(base) => Some(
@@ -261,11 +258,10 @@ impl LayerReceiver {
         };
         let key =
             blake3::hash(format!("{} {destination:?} {base:?}", self.primary).as_bytes()).to_hex()[..16].to_owned();
-        let volume = self.paths.volume(disk)?;
         let saved = self.paths.resume_part(disk, &key).await?;
         let part = layers::part_path(&volume, &key, saved);
         let sealed = SealedLayers::new(&self.manager, self.files.vm, &self.paths, disk).await?;
-        let table = layers::parse_tag(&destination, LAYER_INFIX).map(|tag| sealed.table(tag));
+        let table = FileKind::Layer.id_in(&destination).map(|tag| sealed.table(tag));
         if saved == 0 {
             if let Some(table) = &table {
                 // An earlier layer with this tag may have had other clusters.
@@ -347,8 +343,8 @@ impl LayerReceiver {
         // A raw disk has arrived like a layer.
         disks.retain(|disk| disk.format == DiskFormat::Qcow2);
         for disk in &disks {
-            let path = self.path(disk, SYNC_INFIX, &self.tag)?;
-            let below = self.path(disk, LAYER_INFIX, &snapshots::tag(seal))?;
+            let path = FileKind::Sync.path(&self.paths.volume(disk)?, &self.tag);
+            let below = FileKind::Layer.path(&self.paths.volume(disk)?, snapshots::tag(seal));
             if self.is_exported {
                 qemu_img
                     .create_sector_overlay(&path, &below, disk.size_mb << 20)
@@ -372,7 +368,7 @@ impl LayerReceiver {
         }
         let mut chains = Vec::new();
         for disk in &self.request.disks(spec) {
-            let path = self.path(disk, SYNC_INFIX, &self.tag)?;
+            let path = FileKind::Sync.path(&self.paths.volume(disk).map_err(DisksError::from)?, &self.tag);
             let placed = self.with_top_file(disk, path.clone()).await?;
             if self.is_exported {
                 let chain = self.manager.replica_chain(*vm, spec, &self.paths, disk).await?;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_guard::claims::parse_claim_number;
 use plasmavmc_kvm::pool_fs::{self, if_exists};
-use plasmavmc_types::{BootId, HostId, Incarnation, InstanceNonce, VmId};
+use plasmavmc_types::{BootId, FileKind, HostId, Incarnation, InstanceNonce, VmId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -187,9 +187,8 @@ pub fn remove_all(pool: &Path, vm: VmId) -> io::Result<()> {
     if_exists(pool_fs::remove_dir_all(claims_dir(pool, vm))).map(drop)
 }
 
-/// No volume has such a name, because a [`plasmavmc_types::ShortName`] contains no dot.
 fn claims_dir(pool: &Path, vm: VmId) -> PathBuf {
-    pool.join(format!("{vm}.claims"))
+    pool.join(FileKind::Claims.name(vm, ""))
 }
 
 fn check_not_superseded(directory: &Path, own: Incarnation) -> Result<(), ClaimError> {

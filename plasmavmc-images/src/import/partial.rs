@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use plasmavmc_kvm::pool_fs;
+use plasmavmc_types::FileKind;
 use rustix::process::{getegid, geteuid};
 
 pub(super) const IMAGE_FILE: &str = "image";
@@ -28,7 +29,7 @@ pub(super) struct PartialImage {
 }
 
 fn slot_directories(pool: &Path) -> impl Iterator<Item = PathBuf> {
-    (0..MAX_CONCURRENT_IMPORTS).map(|number| pool.join(format!(".import-{number}")))
+    (0..MAX_CONCURRENT_IMPORTS).map(|number| pool.join(FileKind::ImportSlot.name(number, "")))
 }
 
 /// Removes what a crash left behind in a pool. Imports that run, on this host or another, are left alone.

@@ -1,13 +1,5 @@
-//! The files that a volume consists of.
+//! The files that a volume consists of. [`FileKind`] has their names.
 //!
-//! ```text
-//!   VOLUME               what the guest writes; its header names the newest sealed layer, if there is one
-//!   VOLUME.layer-TAG     a sealed layer; its header names the next one, or the image
-//!   VOLUME.overlay-TAG   about to become VOLUME, when that is sealed
-//!   VOLUME.next-TAG      about to replace VOLUME
-//!   VOLUME.part-TAG      a layer that a resync or a live restore is writing
-//!   VOLUME.sync-TAG      replaces VOLUME when a resync is complete
-//! ```
 //! The headers are the only record of the chain, so that one rename changes it. Only the tag in a header counts: it
 //! can lead to no file but a layer of the same volume.
 //!
@@ -19,46 +11,32 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use plasmavmc_types::FileKind;
+
 use super::{backing_name, make, read_header};
 use crate::argv::VolumeLayer;
 use crate::pool_fs::{self, if_exists};
 
-pub const LAYER_INFIX: &str = ".layer-";
-pub const OVERLAY_INFIX: &str = ".overlay-";
-pub const NEXT_INFIX: &str = ".next-";
-pub const PART_INFIX: &str = ".part-";
-pub const SYNC_INFIX: &str = ".sync-";
 /// Also ends a chain that has a cycle.
 pub const MAX_LAYERS: usize = 64;
-const TAG_BYTES: std::ops::RangeInclusive<usize> = 32..=33;
 
-/// The path of another file of a volume. `kind` is one of the constants of this module.
-pub fn sibling_path(volume: &Path, kind: &str, tag: &str) -> PathBuf {
-    let mut name = volume.as_os_str().to_owned();
-    name.push(format!("{kind}{tag}"));
-    name.into()
+/// The path of the layer with this tag. The volume itself has the empty tag.
+pub fn layer_path(volume: &Path, tag: &str) -> PathBuf {
+    match tag {
+        "" => volume.to_owned(),
+        tag => FileKind::Layer.path(volume, tag),
+    }
 }
 
 /// An unfinished layer. `key` has 16 characters and identifies its content; everything below `offset` is flushed.
 pub fn part_path(volume: &Path, key: &str, offset: u64) -> PathBuf {
-    sibling_path(volume, PART_INFIX, &format!("{key}{offset:016x}"))
+    FileKind::Part.path(volume, format!("{key}{offset:016x}"))
 }
 
 /// Whether the backing layer of a volume has this tag, and does not exist.
 pub fn lacks_backing_layer(volume: &Path, tag: &str) -> bool {
     let backing = backing_name(volume).ok().flatten().map(PathBuf::from);
-    backing.is_some_and(|name| parse_tag(&name, LAYER_INFIX) == Some(tag))
-        && !sibling_path(volume, LAYER_INFIX, tag).exists()
-}
-
-/// The tag in the name of such a file.
-pub fn parse_tag<'a>(path: &'a Path, kind: &str) -> Option<&'a str> {
-    let (_, tag) = path.to_str()?.rsplit_once(kind)?;
-    is_tag(tag).then_some(tag)
-}
-
-pub fn is_tag(text: &str) -> bool {
-    TAG_BYTES.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    backing.is_some_and(|name| FileKind::Layer.id_in(&name) == Some(tag)) && !FileKind::Layer.path(volume, tag).exists()
 }
 
 /// The volume itself, and then its sealed layers, newest first.
@@ -72,7 +50,7 @@ pub fn layer_backing(layer: &Path) -> io::Result<Option<PathBuf>> {
     let header = read_header(layer)?.ok_or_else(|| damaged("it has no qcow2 header"))?;
     let is_erased = header.backing.as_deref().map_or(header.has_backing_format, |name| {
         let is_garbage = name.is_empty() || name.contains(['\0', char::REPLACEMENT_CHARACTER]);
-        is_garbage && parse_tag(Path::new(name), LAYER_INFIX).is_none()
+        is_garbage && FileKind::Layer.id_in(Path::new(name)).is_none()
     });
     if is_erased {
         return Err(damaged("its header has lost the name of its backing file"));
@@ -97,8 +75,8 @@ pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLaye
         let below = layer_backing(&path).map_err(named)?;
         let inode = found.ino();
         layers.push(VolumeLayer { path, inode });
-        match below.as_deref().and_then(|below| parse_tag(below, LAYER_INFIX)) {
-            Some(tag) => path = sibling_path(volume, LAYER_INFIX, tag),
+        match below.as_deref().and_then(|below| FileKind::Layer.id_in(below)) {
+            Some(tag) => path = FileKind::Layer.path(volume, tag),
             None => return Ok(layers),
         }
     }
@@ -111,7 +89,7 @@ pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLaye
 pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> {
     let active = volume.metadata()?.ino();
     let mut tree = BTreeMap::new();
-    for path in list_sibling_files(volume, LAYER_INFIX)?
+    for path in list_sibling_files(volume, FileKind::Layer)?
         .into_iter()
         .chain([volume.to_owned()])
     {
@@ -119,7 +97,7 @@ pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> 
         if found.is_dir() || path != volume && found.ino() == active {
             continue;
         }
-        let tag_of = |path: &Path| parse_tag(path, LAYER_INFIX).map(str::to_owned);
+        let tag_of = |path: &Path| FileKind::Layer.id_in(path).map(str::to_owned);
         let tag = tag_of(&path).unwrap_or_default();
         if !found.is_file() {
             tree.insert(tag.clone(), Some(tag));
@@ -140,11 +118,7 @@ pub fn read_checked_tree(volume: &Path, image: Option<&Path>) -> io::Result<BTre
     let mut tree = read_tree(volume)?;
     if tree.values().filter(|below| below.is_none()).count() > 1 {
         for (tag, below) in tree.iter_mut().filter(|(_, below)| below.is_none()) {
-            let path = if tag.is_empty() {
-                volume.to_owned()
-            } else {
-                sibling_path(volume, LAYER_INFIX, tag)
-            };
+            let path = layer_path(volume, tag);
             if layer_backing(&path)?.is_some_and(|name| name.file_name() != image.and_then(Path::file_name)) {
                 *below = Some(tag.clone());
             }
@@ -153,12 +127,16 @@ pub fn read_checked_tree(volume: &Path, image: Option<&Path>) -> io::Result<BTre
     Ok(tree)
 }
 
+fn is_sibling(volume: &Path, kind: FileKind, file: &Path) -> bool {
+    kind.id_in(file).is_some_and(|tag| kind.path(volume, tag) == file)
+}
+
 /// The files of one kind that a volume has, whether its chain uses them or not.
-pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
+pub fn list_sibling_files(volume: &Path, kind: FileKind) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in pool_fs::read_dir(volume.parent().unwrap_or(volume))? {
         let path = entry?.path();
-        if parse_tag(&path, kind).is_some_and(|tag| sibling_path(volume, kind, tag) == path) {
+        if is_sibling(volume, kind, &path) {
             found.push(path);
         }
     }
@@ -172,7 +150,7 @@ pub fn used_bytes(volume: &Path) -> io::Result<u64> {
 
 /// The space that the layers of a volume take.
 pub fn sibling_bytes(volume: &Path) -> u64 {
-    let layers = [LAYER_INFIX, PART_INFIX, SYNC_INFIX]
+    let layers = [FileKind::Layer, FileKind::Part, FileKind::Sync]
         .into_iter()
         .flat_map(|kind| list_sibling_files(volume, kind).unwrap_or_default());
     let blocks = layers.filter_map(|layer| Some(layer.metadata().ok()?.blocks()));
@@ -203,16 +181,14 @@ pub fn remove_if_exists(file: &Path) -> io::Result<()> {
 
 /// Removes the layers of a volume that is gone.
 pub fn remove_all(volume: &Path) -> io::Result<()> {
-    remove_siblings(
-        volume,
-        &[LAYER_INFIX, OVERLAY_INFIX, NEXT_INFIX, PART_INFIX, SYNC_INFIX],
-    )
+    use FileKind::{Layer, Next, Overlay, Part, Sync};
+    remove_siblings(volume, &[Layer, Overlay, Next, Part, Sync])
 }
 
 /// Removes the files of these kinds.
-pub fn remove_siblings(volume: &Path, kinds: &[&str]) -> io::Result<()> {
+pub fn remove_siblings(volume: &Path, kinds: &[FileKind]) -> io::Result<()> {
     kinds.iter().try_for_each(|kind| {
-        list_sibling_files(volume, kind)?
+        list_sibling_files(volume, *kind)?
             .iter()
             .try_for_each(|file| remove_if_exists(file))
     })
@@ -221,10 +197,10 @@ pub fn remove_siblings(volume: &Path, kinds: &[&str]) -> io::Result<()> {
 /// Removes the files of a seal that ended before its overlay became the volume.
 pub fn remove_unfinished_seal(volume: &Path) -> io::Result<()> {
     // First, so that a host that has stalled in the middle of a seal cannot put an overlay on a layer that is gone.
-    remove_siblings(volume, &[OVERLAY_INFIX])?;
-    let partial = format!(".{}{OVERLAY_INFIX}", volume.file_name().unwrap_or_default().display());
-    make::remove_stale_partials(volume.parent().unwrap_or(volume), partial.as_ref(), Duration::ZERO);
-    for layer in list_sibling_files(volume, LAYER_INFIX)? {
+    remove_siblings(volume, &[FileKind::Overlay])?;
+    let is_overlay = |target: &Path| is_sibling(volume, FileKind::Overlay, target);
+    make::remove_stale_partials(volume, is_overlay, Duration::ZERO);
+    for layer in list_sibling_files(volume, FileKind::Layer)? {
         if layer.symlink_metadata()?.ino() == volume.metadata()?.ino() {
             remove_if_exists(&layer)?;
         }
@@ -242,12 +218,10 @@ pub fn hard_link_if_absent(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Hard-links the layers of one volume to another volume, and returns them.
 pub fn link_layers(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
-    let layers = list_sibling_files(from, LAYER_INFIX)?;
+    let layers = list_sibling_files(from, FileKind::Layer)?;
     for layer in &layers {
-        hard_link_if_absent(
-            layer,
-            &sibling_path(to, LAYER_INFIX, parse_tag(layer, LAYER_INFIX).unwrap_or_default()),
-        )?;
+        let tag = FileKind::Layer.id_in(layer).unwrap_or_default();
+        hard_link_if_absent(layer, &FileKind::Layer.path(to, tag))?;
     }
     Ok(layers)
 }
@@ -270,7 +244,7 @@ mod tests {
     #[test]
     fn a_partial_overlay_is_removed_only_with_the_unused_files_of_its_own_volume() {
         let pool = tempfile::tempdir().unwrap();
-        let partial = |volume| format!(".{volume}{OVERLAY_INFIX}{}.partial.0", "a".repeat(32));
+        let partial = |volume| format!(".{volume}.overlay-{}.partial.0", "a".repeat(32));
         let files = ["web".to_owned(), partial("web"), partial("web2")].map(|name| pool.path().join(name));
         for file in &files {
             fs::write(file, [0; 512]).unwrap();

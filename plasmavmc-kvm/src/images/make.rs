@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_sandbox::Access;
-use plasmavmc_types::DiskFormat;
+use plasmavmc_types::{DiskFormat, FileKind};
 
 use super::header::Qcow2Header;
 use super::probe::{ImageUsage, probe_image, with_io_timeout};
@@ -275,7 +275,7 @@ pub(super) struct PartialImage {
 impl PartialImage {
     /// `requested_bytes` is the maximum size of the image.
     pub fn create(target: &Path, requested_bytes: u64) -> Result<Self, PreflightReason> {
-        let (Some(directory), Some(name)) = (target.parent(), target.file_name()) else {
+        let (Some(directory), Some(_)) = (target.parent(), target.file_name()) else {
             return Err(PreflightReason::NotAFile {
                 path: target.to_owned(),
             });
@@ -296,18 +296,13 @@ impl PartialImage {
                 requested_bytes,
             });
         }
-        let mut prefix = OsString::from(".");
-        prefix.push(name);
-        prefix.push(".partial.");
-        remove_stale_partials(directory, &prefix, PARTIAL_IMAGE_MAX_AGE);
+        remove_stale_partials(target, |other| other == target, PARTIAL_IMAGE_MAX_AGE);
         let read_only = |error: io::Error| {
             let (path, problem) = (directory.to_owned(), error.to_string());
             PreflightReason::ReadOnly { path, problem }
         };
         for number in 0..MAX_CONCURRENT_CREATES {
-            let mut name = prefix.clone();
-            name.push(number.to_string());
-            let path = directory.join(name);
+            let path = FileKind::Partial.path(target, number);
             match pool_fs::create_new(&path, 0o600) {
                 Ok(file) => {
                     let target = target.to_owned();
@@ -350,12 +345,13 @@ impl Drop for PartialImage {
 }
 
 /// Removes partial images that old crashes left behind. A younger one may be under construction on another host.
-pub(super) fn remove_stale_partials(directory: &Path, prefix: &OsStr, max_age: Duration) {
+pub(super) fn remove_stale_partials(beside: &Path, is_target: impl Fn(&Path) -> bool, max_age: Duration) {
     let is_stale = |entry: &DirEntry| {
-        let name = entry.file_name();
-        name.as_encoded_bytes().starts_with(prefix.as_encoded_bytes()) && pool_fs::is_older(entry, max_age)
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let target = FileKind::Partial.parse(&name).map(|it| beside.with_file_name(it.base));
+        target.is_some_and(|target| is_target(&target)) && pool_fs::is_older(entry, max_age)
     };
-    let Ok(entries) = pool_fs::read_dir(directory) else {
+    let Ok(entries) = pool_fs::read_dir(beside.parent().unwrap_or(beside)) else {
         return;
     };
     for entry in entries.flatten().filter(is_stale) {

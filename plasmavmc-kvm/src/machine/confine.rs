@@ -6,13 +6,12 @@ use std::path::Path;
 
 use plasmavmc_guard::wire::{InheritedFile, OpenMode, SpawnRequest};
 use plasmavmc_sandbox::{Access, Policy, User};
-use plasmavmc_types::{DiskLocation, NicNetwork, VmId};
+use plasmavmc_types::{DiskLocation, FileKind, NicNetwork, VmId};
 use serde_json::Value;
 
 use super::error::MachineError;
 use crate::accel::Accelerator;
 use crate::argv::ResolvedImage;
-use crate::images::layers::LAYER_INFIX;
 use crate::qmp::QmpError;
 use crate::qmp::files::node_file;
 use crate::runtime::StartRecord;
@@ -117,7 +116,7 @@ pub(super) fn confine(request: &mut SpawnRequest, record: &StartRecord) {
             *text = node.to_string();
             // For people who read the command line. Layers would make it too long.
             let path = file.0.to_string_lossy().replace(',', ",,");
-            let label = if path.contains(LAYER_INFIX) { "layer" } else { &path };
+            let label = FileKind::Layer.id_in(&file.0).map_or(path.as_str(), |_| "layer");
             fd_sets.extend(["-add-fd".to_owned(), format!("fd={fd},set={fd},opaque={label}")]);
             request.files.push(file);
         }

@@ -26,7 +26,7 @@ use crate::argv::VmResources;
 use crate::images::{ImageError, QemuImg, layers};
 use crate::pool_fs;
 use crate::refused::PreflightError;
-use plasmavmc_types::Disk;
+use plasmavmc_types::{Disk, FileKind};
 
 pub use listener::{ReplicaListener, can_filter_connections, listen_for_probes, source_address};
 pub use process::{
@@ -103,7 +103,7 @@ pub async fn move_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
 
 fn rename_aside(path: &Path) -> io::Result<PathBuf> {
     for number in 1..=MAX_SET_ASIDE_FILES {
-        let aside = path.with_added_extension(format!("aside-{number}"));
+        let aside = FileKind::Aside.path(path, number);
         if !aside.try_exists()? {
             let rename = || pool_fs::rename_no_replace(path, &aside);
             return layers::rename_volume(path, &aside, rename).map(|()| aside);

@@ -22,7 +22,7 @@ use crate::qmp::{ConnectError, Qmp};
 use crate::replicas::{ReplicaKey, ReplicaName, failing_node};
 use crate::tool::Tool;
 use plasmavmc_sandbox::Access;
-use plasmavmc_types::{Disk, DiskAio};
+use plasmavmc_types::{Disk, DiskAio, FileKind};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -192,7 +192,8 @@ pub fn for_daemon(disk: &Disk) -> Disk {
 
 /// The volume that the file of a resync is going to replace, or else the file itself.
 fn volume_of(file: &Path) -> PathBuf {
-    layers::parse_tag(file, layers::SYNC_INFIX).map_or_else(|| file.to_owned(), |_| file.with_extension(""))
+    let name = file.file_name().and_then(|name| FileKind::Sync.parse(name.to_str()?));
+    name.map_or_else(|| file.to_owned(), |name| file.with_file_name(name.base))
 }
 
 /// Gives the overlay of a resync its backing layers, and flushes it. `placed` names the whole chain.
@@ -230,7 +231,7 @@ async fn start(
     {
         overlay["backing"] = MISSING_LAYERS_NODE.into();
         nodes.insert(0, failing_node(MISSING_LAYERS_NODE, disk.size_mb << 20));
-        let sealed = blocking_io(move || layers::list_sibling_files(&volume, layers::LAYER_INFIX)).await;
+        let sealed = blocking_io(move || layers::list_sibling_files(&volume, FileKind::Layer)).await;
         tool = tool.files(
             sealed.map_err(ReplicaError::io("list the layers of", path))?,
             Access::Write,

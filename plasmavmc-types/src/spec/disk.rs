@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::DiskSerial;
 use crate::images::ImageDigest;
 use crate::invalid::Validator;
-use crate::{ImageName, PoolName, ShortName, VmId};
+use crate::{FileKind, ImageName, PoolName, ShortName, VmId};
 
 const MAX_DISK_MB: u64 = 256 * 1024 * 1024;
 /// The kernel's maximum rate limit for a NIC. No disk needs more.
@@ -341,7 +341,7 @@ pub(super) fn check_path(path: &Path) -> Option<String> {
 impl Volume {
     /// The name of the file with the UEFI variables of a VM. It is in a pool, and belongs to the VM like its volumes.
     pub fn uefi_vars_file(vm: VmId) -> String {
-        format!("{UEFI_VARS}.{vm}")
+        FileKind::Volume.name(UEFI_VARS, vm)
     }
 
     pub fn matches_location(&self, location: &DiskLocation) -> bool {
@@ -356,26 +356,22 @@ impl Volume {
     /// The name of the file in the pool's directory. It contains the VM's id, so that a later VM of the same name does
     /// not get this VM's data. No image has such a name, because a [`ShortName`] has no dot.
     pub fn file_name(&self, vm: VmId) -> String {
-        format!("{}.{vm}", self.volume)
+        FileKind::Volume.name(&self.volume, vm)
     }
 
     /// The volume in a file of a pool, and the VM that it was created for. `None`: the file is an image, or no disk.
     pub fn from_file_name(pool: &PoolName, name: &str) -> Option<(Self, VmId)> {
-        let (volume, vm) = name.split_once('.')?;
-        let volume = Self {
-            pool: pool.clone(),
-            volume: ShortName::new(volume).ok()?,
-        };
-        let vm = vm.parse().ok()?;
-        // Rejects non-canonical spellings of the id.
-        (volume.file_name(vm) == name).then_some((volume, vm))
+        let name = FileKind::Volume.parse(name)?;
+        let (pool, volume) = (pool.clone(), ShortName::new(name.base).ok()?);
+        Some((Self { pool, volume }, name.id.parse().ok()?))
     }
 
-    /// The same for a file that a replica has moved aside: `FILE.aside-N`. The state of a TPM counts as the volume `tpm`.
+    /// The same for a file that a replica has moved aside. The state of a TPM counts as the volume `tpm`.
     pub fn from_aside_name(pool: &PoolName, name: &str) -> Option<(Self, VmId)> {
-        let (file, number) = name.rsplit_once(".aside-")?;
-        let is_number = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
-        Self::from_file_name(pool, file.strip_suffix(".state").unwrap_or(file)).filter(|_| is_number)
+        let file = FileKind::Aside.parse(name)?.base;
+        let tpm_of = FileKind::Tpm.parse(file).map(|it| it.base);
+        let tpm = tpm_of.map(|vm| FileKind::Volume.name("tpm", vm));
+        Self::from_file_name(pool, tpm.as_deref().unwrap_or(file))
     }
 }
 

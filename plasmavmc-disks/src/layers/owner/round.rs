@@ -13,16 +13,15 @@ use plasmavmc_core::disks::{
     Verification,
 };
 use plasmavmc_core::snapshots::seals::SealPurpose;
-use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VolumeLayer;
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, PART_INFIX};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::{LayerChain, LayerError, OpenMerge};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::storage_daemon::{LocalExport, export_locally};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, OperationId, ShortName, Snapshot, VmId, VmSpec};
+use plasmavmc_types::{Disk, FileKind, OperationId, ShortName, Snapshot, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
@@ -263,7 +262,7 @@ impl<'a> Round<'a> {
             } else if paths.has_layers(disk) {
                 paths.remove_unused(disk, &trusted).await?;
                 paths
-                    .run_io(disk, |volume| layers::remove_siblings(volume, &[PART_INFIX]))
+                    .run_io(disk, |volume| layers::remove_siblings(volume, &[FileKind::Part]))
                     .await?;
                 tables.extend(self.sealed(&disk.name).await?.used_tables().await?);
             } else if self
@@ -285,7 +284,7 @@ impl<'a> Round<'a> {
     async fn settle(&self) -> Result<(), DisksError> {
         let LockedFiles { paths, sealable, .. } = self.files()?;
         for disk in sealable.iter().filter(|disk| paths.has_layers(disk)) {
-            let list_sealed = |volume: &Path| layers::list_sibling_files(volume, LAYER_INFIX);
+            let list_sealed = |volume: &Path| layers::list_sibling_files(volume, FileKind::Layer);
             if !paths.run_io(disk, list_sealed).await?.is_empty()
                 && let Some(open) = self.open_disk(disk).await?
             {
@@ -491,10 +490,7 @@ fn inspect_layers(
 ) -> std::io::Result<(BTreeMap<String, LayerFile>, FilesystemSpace)> {
     let mut found = BTreeMap::new();
     for (tag, table) in tables {
-        let file = match tag.as_str() {
-            ACTIVE => volume.symlink_metadata()?,
-            tag => layers::sibling_path(volume, LAYER_INFIX, tag).symlink_metadata()?,
-        };
+        let file = layers::layer_path(volume, &tag).symlink_metadata()?;
         let layer = LayerFile {
             used_bytes: file.blocks() * 512,
             has_other_link: file.nlink() > 1,

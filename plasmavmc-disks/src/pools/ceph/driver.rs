@@ -1,10 +1,7 @@
-//! Volumes as RBD images, and their seals as RBD snapshots.
+//! Volumes as RBD images, and their seals as RBD snapshots. [`FileKind`] has the names of the images.
 //!
 //! ```text
-//!   VOLUME.VM              what the guest writes
 //!   VOLUME.VM@TAG          a seal
-//!   VOLUME.VM.next-TAG     about to replace the volume
-//!   VOLUME.VM.former-TAG   was the volume until that job; stays for an undo, and as long as it has seals
 //!   image-DIGEST@base      an image of the cluster
 //!   plasmavmc.VM           an object with the firmware state
 //! ```
@@ -21,15 +18,12 @@ use plasmavmc_core::ceph::{MAX_ANCESTORS, should_flatten};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::DiskContent;
-use plasmavmc_kvm::images::layers::{NEXT_INFIX, is_tag};
 use plasmavmc_kvm::layers::{LayerChain, PreparedSeal};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
-use plasmavmc_types::{Disk, OperationId, VmId, Volume};
+use plasmavmc_types::{Disk, FileKind, OperationId, VmId, Volume, is_file_of_vm, is_tag};
 
 use crate::pools::directory::DirectoryDriver;
-use crate::pools::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path};
-
-const FORMER_INFIX: &str = ".former-";
+use crate::pools::driver::{PoolDriver, Result, Seal, VolumeInfo};
 
 #[derive(Debug)]
 pub struct CephDriver {
@@ -50,15 +44,17 @@ pub fn firmware_object(vm: VmId) -> String {
 impl CephDriver {
     /// The volume, and the images that it was before.
     async fn generations(&self, volume: &Path) -> Result<Vec<String>> {
-        let is_generation = |image: &String| image.split(FORMER_INFIX).next() == Some(image_name(volume));
+        let name = image_name(volume);
+        let is_generation = |it: &String| it == name || FileKind::Former.parse(it).is_some_and(|it| it.base == name);
         Ok(self.ceph.images().await?.into_iter().filter(is_generation).collect())
     }
 
-    /// The volumes of a VM that have an image with this suffix.
-    async fn volumes_with(&self, vm: VmId, infix: &str, tag: &str) -> Result<Vec<String>> {
-        let (images, suffix) = (self.ceph.images().await?, format!(".{vm}{infix}{tag}"));
-        let names = images.iter().filter_map(|image| image.strip_suffix(&suffix));
-        Ok(names.map(|name| format!("{name}.{vm}")).collect())
+    /// The volumes of a VM that have an image of this kind and with this tag.
+    async fn volumes_with(&self, vm: VmId, kind: FileKind, tag: &str) -> Result<Vec<String>> {
+        let images = self.ceph.images().await?;
+        let names = images.iter().filter_map(|image| kind.parse(image));
+        let wanted = names.filter(|it| it.id == tag && it.base.ends_with(&FileKind::Volume.name("", vm)));
+        Ok(wanted.map(|it| it.base.to_owned()).collect())
     }
 
     async fn trusted_seals(&self, volume: &Path, trusted: &TrustedSeals) -> Result<Vec<(OperationId, Seal)>> {
@@ -153,7 +149,7 @@ impl PoolDriver for CephDriver {
             return Ok(());
         }
         // Under another name until it is complete.
-        let partial = format!("{}.new", image_name(volume));
+        let partial = FileKind::New.name(image_name(volume), "");
         self.ceph.remove(&partial).await?;
         if let Some(image) = disk.backing.first() {
             let field = format!("{field}.backing[0].location");
@@ -192,15 +188,11 @@ impl PoolDriver for CephDriver {
         if !self.exists(to).await? {
             self.ceph.rename(image_name(from), image_name(to)).await?;
         }
-        for image in self
-            .generations(from)
-            .await?
-            .iter()
-            .filter(|image| *image != image_name(from))
-        {
-            self.ceph
-                .rename(image, &image.replacen(image_name(from), image_name(to), 1))
-                .await?;
+        for image in self.generations(from).await? {
+            if let Some(former) = FileKind::Former.parse(&image) {
+                let renamed = FileKind::Former.name(image_name(to), former.id);
+                self.ceph.rename(&image, &renamed).await?;
+            }
         }
         Ok(())
     }
@@ -214,15 +206,8 @@ impl PoolDriver for CephDriver {
     }
 
     async fn remove_vm(&self, vm: VmId) -> Result<()> {
-        let mark = format!(".{vm}");
-        for image in self
-            .ceph
-            .images()
-            .await?
-            .iter()
-            .rev()
-            .filter(|image| image.contains(&mark))
-        {
+        let images = self.ceph.images().await?;
+        for image in images.iter().rev().filter(|image| is_file_of_vm(image, vm)) {
             self.ceph.remove(image).await?;
         }
         self.ceph.remove_object(&firmware_object(vm)).await?;
@@ -256,7 +241,7 @@ impl PoolDriver for CephDriver {
 
     async fn prune(&self, volume: &Path, trusted: &TrustedSeals, jobs: &BTreeSet<String>) -> Result<()> {
         for image in self.generations(volume).await? {
-            let former = image.split_once(FORMER_INFIX).map(|(_, tag)| tag);
+            let former = FileKind::Former.parse(&image).map(|name| name.id);
             if former.is_some_and(|tag| jobs.contains(tag)) {
                 continue;
             }
@@ -313,7 +298,7 @@ impl PoolDriver for CephDriver {
     }
 
     async fn stage_seal(&self, seal: &Seal, tag: &str) -> Result<()> {
-        let next = staged_path(&seal.volume, tag);
+        let next = FileKind::Next.path(&seal.volume, tag);
         Ok(self
             .ceph
             .clone_snapshot(image_name(&seal.path), image_name(&next))
@@ -321,23 +306,23 @@ impl PoolDriver for CephDriver {
     }
 
     async fn has_replaced(&self, vm: VmId, tag: &str) -> Result<bool> {
-        Ok(!self.volumes_with(vm, FORMER_INFIX, tag).await?.is_empty())
+        Ok(!self.volumes_with(vm, FileKind::Former, tag).await?.is_empty())
     }
 
     async fn stage_replaced(&self, vm: VmId, replaced_by: &str, tag: &str) -> Result<()> {
-        for volume in self.volumes_with(vm, FORMER_INFIX, replaced_by).await? {
-            let snapshot = format!("{volume}{FORMER_INFIX}{replaced_by}@{replaced_by}");
+        for volume in self.volumes_with(vm, FileKind::Former, replaced_by).await? {
+            let snapshot = format!("{}@{replaced_by}", FileKind::Former.name(&volume, replaced_by));
             self.ceph.create_snapshot(&snapshot).await?;
             self.ceph
-                .clone_snapshot(&snapshot, &format!("{volume}{NEXT_INFIX}{tag}"))
+                .clone_snapshot(&snapshot, &FileKind::Next.name(&volume, tag))
                 .await?;
         }
         Ok(())
     }
 
     async fn flatten_staged(&self, vm: VmId, tag: &str) -> Result<()> {
-        for volume in self.volumes_with(vm, NEXT_INFIX, tag).await? {
-            let image = format!("{volume}{NEXT_INFIX}{tag}");
+        for volume in self.volumes_with(vm, FileKind::Next, tag).await? {
+            let image = FileKind::Next.name(volume, tag);
             let ancestors = self.ceph.count_ancestors(&image, MAX_ANCESTORS + 1).await?;
             let size_bytes = self.size_bytes("disk", Path::new(&image)).await?;
             let space = self.ceph.space().await?;
@@ -349,22 +334,22 @@ impl PoolDriver for CephDriver {
     }
 
     async fn replace(&self, vm: VmId, tag: &str) -> Result<()> {
-        for volume in self.volumes_with(vm, NEXT_INFIX, tag).await? {
-            match self.ceph.rename(&volume, &format!("{volume}{FORMER_INFIX}{tag}")).await {
+        for volume in self.volumes_with(vm, FileKind::Next, tag).await? {
+            match self.ceph.rename(&volume, &FileKind::Former.name(&volume, tag)).await {
                 // The VM is new, or an earlier attempt has come this far.
                 Ok(()) | Err(CephError::NotFound(_) | CephError::Exists(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            self.ceph.rename(&format!("{volume}{NEXT_INFIX}{tag}"), &volume).await?;
+            self.ceph.rename(&FileKind::Next.name(&volume, tag), &volume).await?;
         }
         Ok(())
     }
 
     async fn list_staged(&self) -> Result<Vec<(PathBuf, String)>> {
         let staged = |image: String| {
-            let (volume, tag) = image.split_once(NEXT_INFIX).filter(|(_, tag)| is_tag(tag))?;
-            Volume::from_file_name(&self.files.pool, volume)?;
-            Some((self.files.directory.join(&image), tag.to_owned()))
+            let next = FileKind::Next.parse(&image)?;
+            FileKind::Volume.parse(next.base)?;
+            Some((self.files.directory.join(&image), next.id.to_owned()))
         };
         Ok(self.ceph.images().await?.into_iter().filter_map(staged).collect())
     }

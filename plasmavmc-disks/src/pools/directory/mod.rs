@@ -12,16 +12,15 @@ use crate::content::{DiskReader, DiskTools, DiskWriter};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::LayerTree;
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, NEXT_INFIX};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::images::{DiskContent, ImageError, QemuImg, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, PreparedSeal, blocking_io, seal_offline};
 use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
-use plasmavmc_types::{Disk, OperationId, PoolName, VmId, Volume};
+use plasmavmc_types::{Disk, FileKind, OperationId, PoolName, VmId, Volume, staging_tag};
 use tokio_util::sync::CancellationToken;
 
-use self::replaced::REPLACED_DIR_INFIX;
-use super::driver::{PoolDriver, Result, Seal, VolumeInfo, staged_path};
+use super::driver::{PoolDriver, Result, Seal, VolumeInfo};
 use crate::pools::identity::PoolError;
 use crate::pools::{Pools, remove_vm_files_in};
 
@@ -64,6 +63,10 @@ impl DirectoryDriver {
 
     async fn tree(&self, volume: &Path) -> Result<LayerTree> {
         self.run_io(volume, layers::read_tree).await.map(LayerTree)
+    }
+
+    fn replaced_dir(&self, vm: VmId, tag: &str) -> PathBuf {
+        self.directory.join(FileKind::Replaced.name(vm, tag))
     }
 
     fn tools(&self) -> DiskTools {
@@ -173,7 +176,7 @@ impl PoolDriver for DirectoryDriver {
         let Some(tag) = self.tree(volume).await?.find(trusted, seal) else {
             return Ok(None);
         };
-        let path = layers::sibling_path(volume, LAYER_INFIX, tag);
+        let path = FileKind::Layer.path(volume, tag);
         self.run_io(volume, move |volume| {
             Ok(Some(Seal {
                 volume: volume.to_owned(),
@@ -195,7 +198,7 @@ impl PoolDriver for DirectoryDriver {
         resources: &VmResources,
         [base, seal]: [&Seal; 2],
     ) -> Result<Option<DiskReader>> {
-        let [from, to] = [base, seal].map(|it| layers::parse_tag(&it.path, LAYER_INFIX).unwrap_or_default());
+        let [from, to] = [base, seal].map(|it| FileKind::Layer.id_in(&it.path).unwrap_or_default());
         let tree = self.tree(&seal.volume).await?;
         let Some(tags) = tree.difference(from, to) else {
             return Ok(None);
@@ -224,29 +227,27 @@ impl PoolDriver for DirectoryDriver {
     }
 
     async fn stage_seal(&self, seal: &Seal, tag: &str) -> Result<()> {
-        let next = staged_path(&seal.volume, tag);
+        let next = FileKind::Next.path(&seal.volume, tag);
         Ok(self.qemu_img.create_overlay(&next, &seal.path, seal.size_bytes).await?)
     }
 
     async fn has_replaced(&self, vm: VmId, tag: &str) -> Result<bool> {
-        self.exists(&replaced::directory(&self.directory, vm, tag)).await
+        self.exists(&self.replaced_dir(vm, tag)).await
     }
 
     async fn stage_replaced(&self, vm: VmId, replaced_by: &str, tag: &str) -> Result<()> {
-        let (kept, tag) = (replaced::directory(&self.directory, vm, replaced_by), tag.to_owned());
+        let (kept, tag) = (self.replaced_dir(vm, replaced_by), tag.to_owned());
         self.run_io(&kept, move |kept| replaced::stage_kept_files(kept, &tag))
             .await
     }
 
     async fn replace(&self, vm: VmId, tag: &str) -> Result<()> {
-        let (kept, suffix) = (
-            replaced::directory(&self.directory, vm, tag),
-            format!("{NEXT_INFIX}{tag}"),
-        );
+        let (kept, tag) = (self.replaced_dir(vm, tag), tag.to_owned());
         self.run_io(&self.directory, move |pool| {
             for (next, _) in list_staged(pool)? {
-                if let Some(name) = next.to_str().and_then(|next| next.strip_suffix(&suffix)) {
-                    replaced::replace_keeping_old(&next, Path::new(name), &kept)?;
+                let name = next.file_name().and_then(|name| FileKind::Next.parse(name.to_str()?));
+                if let Some(name) = name.filter(|name| name.id == tag) {
+                    replaced::replace_keeping_old(&next, &next.with_file_name(name.base), &kept)?;
                 }
             }
             Ok(())
@@ -273,7 +274,7 @@ impl PoolDriver for DirectoryDriver {
 /// Returns the layers with these tags, and flushes them. A QEMU that died may not have.
 pub fn flush_layers(volume: &Path, tags: &[String]) -> io::Result<Vec<VolumeLayer>> {
     let flush = |tag: &String| {
-        let path = layers::sibling_path(volume, LAYER_INFIX, tag);
+        let path = FileKind::Layer.path(volume, tag);
         pool_fs::open(&path)?.sync_all()?;
         Ok(VolumeLayer {
             inode: path.metadata()?.ino(),
@@ -288,7 +289,7 @@ pub async fn check_seal_files(volume: &Path, trusted: &TrustedSeals, seal: Opera
     let (volume, tags) = (volume.to_owned(), trusted.tags.clone());
     blocking_io(move || {
         for (tag, _) in tags.iter().filter(|(_, id)| **id == seal) {
-            let first = layers::sibling_path(&volume, LAYER_INFIX, tag);
+            let first = FileKind::Layer.path(&volume, tag);
             if let Err(error) = layers::read_chain_from(&volume, &first)
                 && error.kind() == io::ErrorKind::InvalidData
             {
@@ -304,7 +305,7 @@ pub async fn check_seal_files(volume: &Path, trusted: &TrustedSeals, seal: Opera
 pub fn remove_unused_layers(volume: &Path, image: Option<&Path>, trusted: &TrustedSeals) -> io::Result<()> {
     layers::remove_unfinished_seal(volume)?;
     let tree = LayerTree(layers::read_checked_tree(volume, image)?);
-    let remove = |tag| layers::remove_if_exists(&layers::sibling_path(volume, LAYER_INFIX, tag));
+    let remove = |tag| layers::remove_if_exists(&FileKind::Layer.path(volume, tag));
     tree.unused(trusted).into_iter().try_for_each(remove)
 }
 
@@ -362,13 +363,7 @@ fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
     for entry in pool_fs::read_dir(pool)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // A prepared file may have layers.
-        let tag = [NEXT_INFIX, REPLACED_DIR_INFIX]
-            .iter()
-            .find_map(|kind| name.split_once(kind)?.1.split('.').next());
-        if let Some(tag) = tag.filter(|tag| layers::is_tag(tag)) {
-            found.push((path.clone(), tag.to_owned()));
-        }
+        found.extend(staging_tag(&name).map(|tag| (path.clone(), tag.to_owned())));
     }
     Ok(found)
 }
@@ -384,7 +379,7 @@ mod tests {
         let pool = tempfile::tempdir().unwrap();
         pool_fs::register(pool.path());
         let volume = pool.path().join("web");
-        let below = layers::sibling_path(&volume, LAYER_INFIX, &"a".repeat(32));
+        let below = FileKind::Layer.path(&volume, "a".repeat(32));
         let trusted = TrustedSeals::for_vm(&Default::default(), VmId::from_uuid(uuid::Uuid::nil()));
         for (backing, stays) in [
             (format!("web.lbyer-{}", "a".repeat(32)), true),
@@ -406,7 +401,7 @@ mod tests {
         pool_fs::register(pool.path());
         let volume = pool.path().join("web");
         let (tag, seal) = ("b".repeat(32), OperationId::from_uuid(uuid::Uuid::new_v4()));
-        let below = layers::sibling_path(&volume, LAYER_INFIX, &"a".repeat(32));
+        let below = FileKind::Layer.path(&volume, "a".repeat(32));
         for file in [&volume, &below] {
             let mut qemu_img = Command::new("qemu-img");
             qemu_img.args(["create", "-q", "-f", "qcow2"]).arg(file).arg("1M");
@@ -421,7 +416,7 @@ mod tests {
         // A snapshot that this host has never had is no damage.
         check_seal_files(&volume, &trusted, seal).await.unwrap();
 
-        let link = layers::sibling_path(&volume, LAYER_INFIX, &tag);
+        let link = FileKind::Layer.path(&volume, &tag);
         std::os::unix::fs::symlink("elsewhere", &link).unwrap();
         let error = check_seal_files(&volume, &trusted, seal).await.unwrap_err().to_string();
         assert_eq!(error, format!("{}: not a regular file", link.display()));

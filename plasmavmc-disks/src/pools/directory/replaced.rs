@@ -1,25 +1,16 @@
 //! Keeps the files that a restore or a revert replaces, so that it can be undone.
 //!
-//! ```text
-//!   <pool>/.<vm id>.replaced-TAG/     hard links, under the names that the files had in the pool
-//! ```
+//! They are hard links in a [`FileKind::Replaced`] directory, under the names that they had in the pool.
 //! After a revert, the older layers belong to the new disks as well. Nothing is merged into a layer with a second link.
 //!
 //! All functions here access a pool, so they may block on unresponsive storage. Each can be repeated after a crash.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use plasmavmc_kvm::images::layers;
-use plasmavmc_kvm::images::layers::{LAYER_INFIX, NEXT_INFIX};
 use plasmavmc_kvm::pool_fs;
-use plasmavmc_types::VmId;
-
-pub const REPLACED_DIR_INFIX: &str = ".replaced-";
-
-pub fn directory(pool: &Path, vm: VmId, tag: &str) -> PathBuf {
-    pool.join(format!(".{vm}{REPLACED_DIR_INFIX}{tag}"))
-}
+use plasmavmc_types::FileKind;
 
 /// Renames a staged file into place, and preserves the file that it replaces in the directory `kept`.
 pub fn replace_keeping_old(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
@@ -41,8 +32,8 @@ pub fn replace_keeping_old(next: &Path, name: &Path, kept: &Path) -> io::Result<
 pub fn stage_kept_files(kept: &Path, tag: &str) -> io::Result<()> {
     for entry in pool_fs::read_dir(kept)? {
         let entry = entry?;
-        if layers::parse_tag(&entry.path(), LAYER_INFIX).is_none() {
-            let next = layers::sibling_path(&kept.with_file_name(entry.file_name()), NEXT_INFIX, tag);
+        if FileKind::Layer.id_in(&entry.path()).is_none() {
+            let next = FileKind::Next.path(&kept.with_file_name(entry.file_name()), tag);
             link_with_layers(&entry.path(), &next)?;
         }
     }

@@ -15,16 +15,15 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use plasmavmc_disks::pools::identity::METADATA_DIR;
 use plasmavmc_kvm::pool_fs::{self, if_exists};
-use plasmavmc_types::{HostId, InstanceNonce};
+use plasmavmc_types::{FileKind, HostId, InstanceNonce};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::mount;
 use super::verdict::{PeerFile, PoolProbeResult, ProbeStamp};
 
-/// No volume has such a name, because it begins with a dot.
-pub(super) const PROBE_DIRECTORY: &str = ".plasmavmc";
 const MAX_FILE_BYTES: u64 = 4096;
 
 /// Content of the file. Later versions may add fields.
@@ -88,7 +87,7 @@ impl ProbeFile {
             self.locked_file = None;
             return Ok(PoolProbeResult::UnsuitableMount(why));
         }
-        let directory = self.pool.join(PROBE_DIRECTORY);
+        let directory = self.pool.join(METADATA_DIR);
         let own = directory.join(self.host.to_string());
         let still = self.locked_file.take().filter(|file| is_same_file(file, &own));
         let (file, is_proven) = match still {
@@ -172,7 +171,7 @@ fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BT
 
 /// Changes the directory, so that an NFS client reads it again: it caches for up to a minute which files do not exist.
 fn invalidate_nfs_cache(directory: &Path, writer: Uuid) -> io::Result<()> {
-    let path = directory.join(format!("{}{writer}", pool_fs::TEMPORARY_PREFIX));
+    let path = directory.join(FileKind::Temporary.name(writer, ""));
     pool_fs::open_or_create(&path, 0o666)?;
     pool_fs::remove_file(&path)
 }

@@ -49,7 +49,9 @@ fn names(probes: &SharedPoolProbes) -> Vec<String> {
 
 /// A server that exits has released its lock. Here, the thread of a dropped probe does so a moment later.
 fn wait_until_unlocked(number: u128, directory: &Path) {
-    let file = directory.join(presence::PROBE_DIRECTORY).join(host(number).to_string());
+    let file = directory
+        .join(plasmavmc_disks::pools::identity::METADATA_DIR)
+        .join(host(number).to_string());
     let (file, began) = (std::fs::File::open(file).unwrap(), std::time::Instant::now());
     while presence::is_locked(&file).unwrap() {
         assert!(began.elapsed() < Duration::from_secs(30), "the lock was not released");

@@ -35,7 +35,7 @@ fn two_hosts_see_each_other_and_each_others_locks() {
     let left = look(&mut two, &[1]).1[&host(1)];
     assert_eq!((left.is_locked, left.stamp.map(|sign| sign.count)), (false, Some(2)));
     // Only the two files remain.
-    assert_eq!(fs::read_dir(pool.path().join(PROBE_DIRECTORY)).unwrap().count(), 2);
+    assert_eq!(fs::read_dir(pool.path().join(METADATA_DIR)).unwrap().count(), 2);
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_second_server_of_one_host_does_not_get_its_file() {
         second.probe(&none, &none, false).unwrap(),
         PoolProbeResult::OwnFileLocked
     );
-    let own = pool.path().join(PROBE_DIRECTORY).join(host(1).to_string());
+    let own = pool.path().join(METADATA_DIR).join(host(1).to_string());
     let content: ProbeFileContent = serde_json::from_slice(&fs::read(own).unwrap()).unwrap();
     assert_eq!(content.writer, first.writer, "it wrote without the lock");
     drop(first);
@@ -84,8 +84,8 @@ fn a_file_that_is_cut_or_foreign_says_nothing() {
     let pool = tempfile::tempdir().unwrap();
     let mut one = presence(1, pool.path());
     look(&mut one, &[]);
-    let content = fs::read(pool.path().join(PROBE_DIRECTORY).join(host(1).to_string())).unwrap();
-    let other = pool.path().join(PROBE_DIRECTORY).join(host(2).to_string());
+    let content = fs::read(pool.path().join(METADATA_DIR).join(host(1).to_string())).unwrap();
+    let other = pool.path().join(METADATA_DIR).join(host(2).to_string());
     for bytes in [&content[..], &content[..content.len() - 3], b""] {
         fs::write(&other, bytes).unwrap();
         let sight = look(&mut one, &[2]).1[&host(2)];
@@ -98,7 +98,7 @@ fn a_link_in_place_of_the_file_is_reported_and_not_written_through() {
     let (pool, secret) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     pool_fs::register(pool.path());
     let nobody = BTreeSet::new();
-    let own = pool.path().join(PROBE_DIRECTORY).join(host(1).to_string());
+    let own = pool.path().join(METADATA_DIR).join(host(1).to_string());
     let instance = InstanceNonce::from_uuid(Uuid::from_u128(1));
     // The thread has a table of descriptors of its own.
     let thread = crate::agent::probe::sys::ProbeThread::spawn(host(1), instance, pool.path().to_owned());
