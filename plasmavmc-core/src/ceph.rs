@@ -1,18 +1,20 @@
 //! Fences the disks of a VM on Ceph. Its exclusive lock passes between live writers, so only its blocklist is a fence.
 //!
 //! ```text
-//!   QEMU opens its disks --> register (commit) --> the guest executes --> its host sees it exit --> retire (commit)
-//!   another QEMU is to start --> fence (commit) --> Ceph's blocklist --> that QEMU opens the disks
+//!   QEMU opens its disks --> register (commit) --> the guest executes --> it exits --> evict --> forget (commit)
+//!   another QEMU is to start --> the same for those that have exited --> fence (commit) --> blocklist --> it starts
 //! ```
 //! Both commits compare the placement. So a host that has lost the VM can neither add a writer nor fence one.
 //!
-//! Must never: fence the QEMU that has the VM, even while it is frozen, or the one that it migrates to.
+//! Must never: fence the QEMU that has the VM, even while it is frozen, or the one that it migrates to; forget a
+//! client whose writes may still land.
 
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{AttemptId, HostId, PoolName, VmId};
 
 use crate::disk_space::{FilesystemSpace, check_replica_space};
+use crate::snapshots::disk_jobs;
 use crate::stored::{CephClient, Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
@@ -97,38 +99,65 @@ pub fn register(
     Ok(store(view, vm, next))
 }
 
-/// Marks all earlier writers in these pools as fenced. Any host may do this for a VM that is gone.
-pub fn fence(
-    view: &ClusterView,
-    vm: VmId,
-    host: HostId,
-    pools: &BTreeSet<PoolName>,
-) -> Result<Option<Transaction>, NotOwner> {
-    let known = view.vms.get(&vm);
-    if known.is_some_and(|vm| vm.host() != Some(host)) {
-        return Err(NotOwner);
-    }
-    let spared: Vec<_> = known.into_iter().flat_map(rightful_writers).collect();
-    let mut next = clients(view, vm).to_vec();
-    for client in next.iter_mut().filter(|client| pools.contains(&client.pool)) {
-        client.is_fenced |= !spared.contains(&(client.host, client.attempt));
-    }
-    Ok(store(view, vm, next))
+#[derive(Debug, Clone, PartialEq)]
+pub enum FenceStep {
+    Blocklist(Vec<CephClient>),
+    /// Blocklists those of these dead clients that still have a lock, or (`true`) an image open: their last writes may
+    /// be under way, and the next writer would wait 30 s for them.
+    Evict(Vec<CephClient>, bool),
+    SaveFirmware,
+    Commit(Box<Transaction>),
 }
 
-/// Forgets clients that can no longer write.
-pub fn retire(view: &ClusterView, vm: VmId, ended: &[CephClient]) -> Option<Transaction> {
-    let mut next = clients(view, vm).to_vec();
-    next.retain(|client| ended.iter().all(|it| it.address != client.address));
-    store(view, vm, next)
+/// Retires the clients that have ended, and then fences all earlier writers in `pools`. After a crash it begins anew.
+#[derive(Debug, Clone)]
+pub struct Fence {
+    pub vm: VmId,
+    pub host: HostId,
+    pub pools: BTreeSet<PoolName>,
+    /// The QEMUs of this host that are known to be gone.
+    pub exited: Vec<AttemptId>,
+    pub done: Vec<FenceStep>,
 }
 
-/// The fenced clients of hosts that have been removed from the cluster, and so cannot retire them.
-pub fn abandoned_clients(view: &ClusterView, vm: VmId) -> Vec<CephClient> {
-    let is_abandoned = |client: &&CephClient| {
-        view.host_record(client.host).is_none() && (client.is_fenced || !view.vms.contains_key(&vm))
-    };
-    clients(view, vm).iter().filter(is_abandoned).cloned().collect()
+impl Fence {
+    /// `None`: a QEMU may open the disks. That, and `NotOwner`, count only if the view is up to date.
+    pub fn next(&self, view: &ClusterView) -> Result<Option<FenceStep>, NotOwner> {
+        let (mut next, known) = (clients(view, self.vm).to_vec(), view.vms.get(&self.vm));
+        let here = known.filter(|vm| vm.host() == Some(self.host));
+        // A host that was removed from the cluster cannot retire its clients.
+        let is_abandoned = |it: &CephClient| view.host_record(it.host).is_none() && (it.is_fenced || known.is_none());
+        let has_ended = |it: &CephClient| self.exited.contains(&it.attempt) || is_abandoned(it);
+        let lists = |step: &FenceStep, it: &CephClient| matches!(step, FenceStep::Blocklist(all) if all.contains(it));
+        let mut unlisted = next.clone();
+        unlisted.retain(|it| it.is_fenced && (self.pools.contains(&it.pool) || has_ended(it)));
+        unlisted.retain(|it| !self.done.iter().any(|step| lists(step, it)));
+        if !unlisted.is_empty() {
+            return Ok(Some(FenceStep::Blocklist(unlisted)));
+        }
+        let mut ended = Vec::from_iter(next.extract_if(.., |it| has_ended(it)));
+        if !ended.is_empty() {
+            let last_run = here.and_then(|vm| Some(vm.current_status()?.value.attempt));
+            let was_last_run = ended.iter().any(|it| Some(it.attempt) == last_run);
+            ended.retain(|it| !it.is_fenced);
+            // A backup's reader may be among the addresses. It never has the lock.
+            let evict = FenceStep::Evict(ended, was_last_run && disk_jobs(view, self.vm).next().is_none());
+            let steps = [Some(evict), was_last_run.then_some(FenceStep::SaveFirmware)];
+            if let Some(step) = steps.into_iter().flatten().find(|step| !self.done.contains(step)) {
+                return Ok(Some(step));
+            }
+        } else if !self.pools.is_empty() {
+            // Any host may fence for a VM that is gone.
+            if known.is_some() && here.is_none() {
+                return Err(NotOwner);
+            }
+            let spared = Vec::from_iter(here.into_iter().flat_map(rightful_writers));
+            for client in next.iter_mut().filter(|it| self.pools.contains(&it.pool)) {
+                client.is_fenced |= !spared.contains(&(client.host, client.attempt));
+            }
+        }
+        Ok(store(view, self.vm, next).map(Box::new).map(FenceStep::Commit))
+    }
 }
 
 /// Whether a new clone gets its own copy of the data. A long chain is better than a full pool, which pauses all VMs.

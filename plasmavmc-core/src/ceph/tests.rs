@@ -18,8 +18,36 @@ fn registration(cluster: &Cluster, host: u32) -> Result<Option<Transaction>, Not
     register(&cluster.view, vm_id(1), (host_id(host), attempt_id(host)), &addresses)
 }
 
-fn fencing(cluster: &Cluster, host: u32) -> Result<Option<Transaction>, NotOwner> {
-    fence(&cluster.view, vm_id(1), host_id(host), &[fast()].into())
+/// Runs a fence to its end, and names its steps. `exited` is an attempt.
+fn fencing(cluster: &mut Cluster, host: u32, pools: &[PoolName], exited: Option<u32>) -> Result<String, NotOwner> {
+    let mut fence = Fence {
+        vm: vm_id(1),
+        host: host_id(host),
+        pools: pools.iter().cloned().collect(),
+        exited: exited.into_iter().map(attempt_id).collect(),
+        done: Vec::new(),
+    };
+    let mut names = Vec::new();
+    while let Some(step) = fence.next(&cluster.view)? {
+        names.push(match &step {
+            FenceStep::Blocklist(clients) => format!("blocklist {}", clients.len()),
+            FenceStep::Evict(dead, _) => format!("evict {}", dead.len()),
+            FenceStep::SaveFirmware => "save".to_owned(),
+            FenceStep::Commit(write) => {
+                assert!(commit(cluster, Some(*write.clone())));
+                "commit".to_owned()
+            }
+        });
+        fence.done.push(step);
+    }
+    Ok(names.join(", "))
+}
+
+fn registered_on_host_1() -> Cluster {
+    let mut cluster = running_on(Cluster::with_hosts(2).with_vm(1), 1);
+    let write = registration(&cluster, 1).unwrap();
+    assert!(commit(&mut cluster, write));
+    cluster
 }
 
 fn commit(cluster: &mut Cluster, write: Option<Transaction>) -> bool {
@@ -29,27 +57,47 @@ fn commit(cluster: &mut Cluster, write: Option<Transaction>) -> bool {
 
 #[test]
 fn a_writer_is_fenced_only_once_it_has_lost_the_vm() {
-    let mut cluster = running_on(Cluster::with_hosts(2).with_vm(1), 1);
-    let write = registration(&cluster, 1).unwrap();
-    assert!(commit(&mut cluster, write));
-    assert_eq!(fencing(&cluster, 1), Ok(None));
-    assert_eq!(fencing(&cluster, 2), Err(NotOwner));
+    let mut cluster = registered_on_host_1();
+    assert_eq!(fencing(&mut cluster, 1, &[fast()], None).unwrap(), "");
+    assert_eq!(fencing(&mut cluster, 2, &[fast()], None), Err(NotOwner));
 
     let mut cluster = running_on(cluster, 2);
-    let write = fencing(&cluster, 2).unwrap();
-    assert!(commit(&mut cluster, write));
+    assert_eq!(
+        fencing(&mut cluster, 2, &[fast()], None).unwrap(),
+        "commit, blocklist 1"
+    );
+    // Nothing stored tells whether the first try got that far.
+    assert_eq!(fencing(&mut cluster, 2, &[fast()], None).unwrap(), "blocklist 1");
     let write = registration(&cluster, 2).unwrap();
     assert!(commit(&mut cluster, write));
     let fenced: Vec<_> = clients(&cluster.view, vm_id(1)).iter().map(|it| it.is_fenced).collect();
     assert_eq!(fenced, [true, false]);
-    assert_eq!(fencing(&cluster, 1), Err(NotOwner));
+    assert_eq!(fencing(&mut cluster, 1, &[fast()], None), Err(NotOwner));
+}
 
-    assert_eq!(abandoned_clients(&cluster.view, vm_id(1)), []);
-    let cluster = cluster.without_host(1);
-    assert_eq!(
-        abandoned_clients(&cluster.view, vm_id(1)),
-        clients(&cluster.view, vm_id(1))[..1]
-    );
+#[test]
+fn a_client_is_forgotten_only_when_it_can_no_longer_write() {
+    let own = registered_on_host_1();
+    let moved = running_on(own.clone(), 2);
+    let mut fenced = moved.clone();
+    fencing(&mut fenced, 2, &[fast()], None).unwrap();
+    for (mut cluster, host, pools, exited, expected) in [
+        (own.clone(), 1, vec![], Some(1), "evict 1, save, commit"),
+        (own, 1, vec![fast()], Some(1), "evict 1, save, commit"),
+        (moved.clone(), 1, vec![], Some(1), "evict 1, commit"),
+        (fenced.clone(), 1, vec![], Some(1), "blocklist 1, evict 0, commit"),
+        (fenced.without_host(1), 2, vec![], None, "blocklist 1, evict 0, commit"),
+        (
+            moved.without_host(1),
+            2,
+            vec![fast()],
+            None,
+            "commit, blocklist 1, evict 0, commit",
+        ),
+    ] {
+        assert_eq!(fencing(&mut cluster, host, &pools, exited).unwrap(), expected);
+        assert_eq!(clients(&cluster.view, vm_id(1)), []);
+    }
 }
 
 #[test]

@@ -6,16 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use crate::pools::ceph::{Ceph, CephError, if_found};
+use crate::pools::ceph::if_found;
 use futures::future::try_join_all;
-use plasmavmc_core::ceph::{self, NotOwner};
-use plasmavmc_core::snapshots::disk_jobs;
+use plasmavmc_core::ceph::{self, Fence, FenceStep};
 use plasmavmc_core::stored::CephClient;
-use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::{Transaction, task};
+use plasmavmc_store::task;
 use plasmavmc_types::{AttemptId, PoolName, VmId, VmSpec, Volume, is_file_of_vm};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -32,13 +30,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 
 impl DiskContext {
-    async fn commit_clients(
-        &self,
-        decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, NotOwner> + Sync,
-    ) -> Result<(), FencingError> {
-        self.store.change(|view, _| Ok((decide(view)?, ()))).await
-    }
-
     fn clients(&self, vm: VmId, is_selected: impl Fn(&CephClient) -> bool) -> Vec<CephClient> {
         let mut clients = self.cache.read(|view| ceph::clients(view, vm).to_vec());
         clients.retain(is_selected);
@@ -51,14 +42,64 @@ impl DiskContext {
         if pools.is_empty() {
             return Ok(());
         }
-        self.retire_clients(vm).await?;
-        self.commit_clients(|view| ceph::fence(view, vm, self.host, &pools))
-            .await?;
-        let fenced = self.clients(vm, |client| client.is_fenced && pools.contains(&client.pool));
-        Ok(self.blocklist(&fenced).await.map_err(FencingError::from)?)
+        self.run_fence(self.new_fence(vm, pools)).await
     }
 
-    async fn blocklist(&self, clients: &[CephClient]) -> Result<(), CephError> {
+    fn new_fence(&self, vm: VmId, pools: BTreeSet<PoolName>) -> Fence {
+        let own = self.clients(vm, |client| client.host == self.host);
+        let attempts = own.iter().map(|client| client.attempt);
+        Fence {
+            vm,
+            host: self.host,
+            pools,
+            exited: attempts.filter(|attempt| self.has_exited(vm, *attempt)).collect(),
+            done: Vec::new(),
+        }
+    }
+
+    async fn run_fence(&self, mut fence: Fence) -> Result<(), StorageError> {
+        loop {
+            let step = self.cache.read(|view| fence.next(view)).unwrap_or(None);
+            match &step {
+                Some(FenceStep::Blocklist(clients)) => self.blocklist(clients).await?,
+                Some(FenceStep::Evict(dead, watchers)) => self.evict(fence.vm, dead, *watchers).await?,
+                Some(FenceStep::SaveFirmware) => {
+                    if let Some(firmware) = self.ceph_firmware_of(fence.vm) {
+                        firmware.save().await?;
+                    }
+                }
+                // A commit, a refusal and the end are decided again on a view that is up to date.
+                Some(FenceStep::Commit(_)) | None => {
+                    let is_over = self.store.change(|view, _| match fence.next(view)? {
+                        Some(FenceStep::Commit(write)) => Ok::<_, FencingError>((Some(*write), false)),
+                        other => Ok((None, other.is_none())),
+                    });
+                    if is_over.await? {
+                        return Ok(());
+                    }
+                }
+            }
+            fence.done.extend(step);
+        }
+    }
+
+    async fn evict(&self, vm: VmId, dead: &[CephClient], includes_watchers: bool) -> Result<(), FencingError> {
+        for pool in BTreeSet::from_iter(dead.iter().map(|client| client.pool.clone())) {
+            let Some(ceph) = self.pools.ceph(&pool) else { continue };
+            let mut connected = BTreeSet::<String>::new();
+            for image in ceph.images().await?.iter().filter(|image| is_file_of_vm(image, vm)) {
+                connected.extend(if_found(ceph.lock_owners(image).await)?.unwrap_or_default());
+                if includes_watchers {
+                    connected.extend(if_found(ceph.watchers(image).await)?.unwrap_or_default());
+                }
+            }
+            connected.retain(|address| dead.iter().any(|client| client.address == *address));
+            try_join_all(connected.iter().map(|it| ceph.blocklist(it, DEAD_CLIENT_EXPIRY))).await?;
+        }
+        Ok(())
+    }
+
+    async fn blocklist(&self, clients: &[CephClient]) -> Result<(), FencingError> {
         let list = async |client: &CephClient| {
             let Some(ceph) = self.pools.ceph(&client.pool) else {
                 return Ok(());
@@ -66,7 +107,7 @@ impl DiskContext {
             tracing::info!(address = client.address, pool = %client.pool, "blocklisting an earlier QEMU in Ceph");
             ceph.blocklist(&client.address, UNKNOWN_CLIENT_EXPIRY).await
         };
-        try_join_all(clients.iter().map(list)).await.map(drop)
+        Ok(try_join_all(clients.iter().map(list)).await.map(drop)?)
     }
 
     /// The clients that have the disks of a VM open, such as `rbd-mirror`. Every connection has a random address of its
@@ -121,8 +162,10 @@ impl DiskContext {
             addresses.extend(watchers.into_iter().map(|address| (volume.pool.clone(), address)));
         }
         if !addresses.is_empty() {
-            self.commit_clients(|view| ceph::register(view, key.vm, (self.host, key.attempt), &addresses))
-                .await?;
+            let registered = self.store.change(|view, _| {
+                Ok::<_, FencingError>((ceph::register(view, key.vm, (self.host, key.attempt), &addresses)?, ()))
+            });
+            registered.await?;
         }
         Ok(())
     }
@@ -136,44 +179,6 @@ impl DiskContext {
         }
     }
 
-    fn ended_clients(&self, vm: VmId) -> Vec<CephClient> {
-        let mut ended = self.clients(vm, |client| {
-            client.host == self.host && self.has_exited(vm, client.attempt)
-        });
-        ended.extend(self.cache.read(|view| ceph::abandoned_clients(view, vm)));
-        ended
-    }
-
-    /// Forgets the clients of QEMUs that have exited here. One that was killed is blocklisted first: its last writes
-    /// may be under way, and the next writer would wait 30 s for it.
-    async fn retire_clients(&self, vm: VmId) -> Result<(), StorageError> {
-        let ended = self.ended_clients(vm);
-        if ended.is_empty() {
-            return Ok(());
-        }
-        let (last_run, has_readers) = self.cache.read(|view| {
-            let here = view.vms.get(&vm).filter(|vm| vm.host() == Some(self.host));
-            let attempt = here.and_then(|vm| Some(vm.current_status()?.value.attempt));
-            (attempt, disk_jobs(view, vm).next().is_some())
-        });
-        let mut by_pool = BTreeMap::<_, Vec<&str>>::new();
-        for client in ended.iter().filter(|client| !client.is_fenced) {
-            by_pool.entry(&client.pool).or_default().push(&client.address);
-        }
-        let was_last_run = ended.iter().any(|client| Some(client.attempt) == last_run);
-        for (pool, addresses) in by_pool {
-            if let Some(ceph) = self.pools.ceph(pool) {
-                // A backup's reader may be among the addresses. It never has the lock.
-                let evicted = evict(&ceph, vm, &addresses, was_last_run && !has_readers).await;
-                evicted.map_err(FencingError::from)?;
-            }
-        }
-        if was_last_run && let Some(firmware) = self.ceph_firmware_of(vm) {
-            firmware.save().await?;
-        }
-        Ok(self.commit_clients(|view| Ok(ceph::retire(view, vm, &ended))).await?)
-    }
-
     /// Retires the clients of this host, and keeps the fenced ones of its VMs on the blocklist. Runs until it is dropped.
     pub(crate) async fn maintain_fences(self: std::sync::Arc<Self>) {
         let mut tasks = BTreeMap::<Option<VmId>, AbortOnDropHandle<()>>::new();
@@ -183,13 +188,11 @@ impl DiskContext {
             tasks.retain(|_, task| !task.is_finished());
             let mut due: Vec<Option<VmId>> = self.cache.read(|view| {
                 let is_ours = |client: &CephClient| client.host == self.host || view.host_record(client.host).is_none();
-                let records = view
-                    .ceph_clients
-                    .iter()
-                    .filter(|(_, clients)| clients.value.iter().any(is_ours));
-                records.map(|(vm, _)| Some(*vm)).collect()
+                let has_ours = |vm: &VmId| ceph::clients(view, *vm).iter().any(is_ours);
+                view.ceph_clients.keys().copied().filter(has_ours).map(Some).collect()
             });
-            due.retain(|vm| vm.is_some_and(|vm| !self.ended_clients(vm).is_empty()));
+            let has_work = |fence: Fence| self.cache.read(|view| fence.next(view) != Ok(None));
+            due.retain(|vm| vm.is_some_and(|vm| has_work(self.new_fence(vm, BTreeSet::new()))));
             if listed_at.elapsed() > RELIST_INTERVAL {
                 listed_at = Instant::now();
                 due.push(None);
@@ -198,8 +201,8 @@ impl DiskContext {
                 let context = std::sync::Arc::clone(&self);
                 let work = async move {
                     let done = match vm {
-                        Some(vm) => context.retire_clients(vm).await,
-                        None => context.relist().await.map_err(|error| FencingError::from(error).into()),
+                        Some(vm) => context.run_fence(context.new_fence(vm, BTreeSet::new())).await,
+                        None => context.relist().await.map_err(StorageError::from),
                     };
                     // The state of the pool shows the cause, and the next start of the VM fails with it.
                     if let Err(error) = done {
@@ -214,14 +217,10 @@ impl DiskContext {
         }
     }
 
-    async fn relist(&self) -> Result<(), CephError> {
+    async fn relist(&self) -> Result<(), FencingError> {
         let mut fenced: Vec<CephClient> = self.cache.read(|view| {
-            let is_here = |vm: &&VmId| view.vms.get(vm).is_some_and(|vm| vm.host() == Some(self.host));
-            let clients = view
-                .ceph_clients
-                .keys()
-                .filter(is_here)
-                .flat_map(|vm| ceph::clients(view, *vm));
+            let here = view.vms.iter().filter(|(_, vm)| vm.host() == Some(self.host));
+            let clients = here.flat_map(|(vm, _)| ceph::clients(view, *vm));
             clients.filter(|client| client.is_fenced).cloned().collect()
         });
         let pools: BTreeSet<PoolName> = fenced.iter().map(|client| client.pool.clone()).collect();
@@ -231,21 +230,6 @@ impl DiskContext {
         }
         self.blocklist(&fenced).await
     }
-}
-
-/// Blocklists those of these dead clients that still have a lock on an image of the VM, or else have one open.
-async fn evict(ceph: &Ceph, vm: VmId, dead: &[&str], includes_watchers: bool) -> Result<(), CephError> {
-    let mut connected = BTreeSet::new();
-    for image in ceph.images().await?.iter().filter(|image| is_file_of_vm(image, vm)) {
-        connected.extend(if_found(ceph.lock_owners(image).await)?.unwrap_or_default());
-        if includes_watchers {
-            connected.extend(if_found(ceph.watchers(image).await)?.unwrap_or_default());
-        }
-    }
-    let left = dead.iter().filter(|address| connected.contains(**address));
-    try_join_all(left.map(|address| ceph.blocklist(address, DEAD_CLIENT_EXPIRY)))
-        .await
-        .map(drop)
 }
 
 /// Whether `IP:0/NONCE` has an address of this host.
