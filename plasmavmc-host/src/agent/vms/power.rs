@@ -47,7 +47,14 @@ impl VmManager {
             last_health: self.deps.consoles.last_health(vm),
         };
         self.entries.entry(vm).or_default().accepted_operation = None;
+        let provisioner = Arc::clone(&self.deps.provisioner);
         self.spawn_activity(vm, MachineActivity::Command(request.operation), async move {
+            // An earlier server may have died before it stored the Ceph clients of a guest that starts paused.
+            if request.command == LifecycleCommand::Resume
+                && let Err(error) = provisioner.register_machine(&context.machine, &[]).await
+            {
+                return ActionResult::Machine(Err(error_chain(&error)));
+            }
             ActionResult::Power(execute_power_action(context, request).await)
         });
     }
