@@ -74,6 +74,14 @@ breaks! {
     MigrationKeepsIncarnation = "migration-keeps-incarnation", "a migration does not raise the incarnation";
     MoveResumes = "move-resumes", "a migration resumes a guest that a client has paused";
     SetBackVotes = "set-back-votes", "a member whose disk was set back to an older copy votes as if nothing had happened";
+    CephNoBlocklist = "ceph-no-blocklist", "a QEMU opens its disks before Ceph has confirmed the blocklist";
+    CephLateRegister = "ceph-late-register", "a guest executes before its Ceph client is stored";
+    CephAdoptsUnregistered = "ceph-adopts-unregistered", "the Ceph client of a QEMU that was taken over counts as stored";
+    CephNoEvict = "ceph-no-evict", "the Ceph client of a killed QEMU is forgotten with its last writes under way";
+    CephForgetsUnlisted = "ceph-forgets-unlisted", "a fenced Ceph client is forgotten as if it were on the blocklist";
+    NfsRevokeEarly = "nfs-revoke-early", "a failover also revokes the NFS locks of hosts that are not fenced";
+    NfsNoReread = "nfs-no-reread", "NFS locks are revoked on a view that may be old";
+    NfsNoRevoke = "nfs-no-revoke", "the NFS locks of a fenced host are not revoked";
     // From here on, the rules of replicated disks.
     NoProbes = "no-probes", "the keeper does not probe its replicas";
     StartKeepsSet = "start-keeps-set", "a start leaves replicas in the set that QEMU does not write to";

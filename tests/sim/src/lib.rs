@@ -5,13 +5,14 @@
 //!   store       what Raft guarantees, and no more: one sequence of commits, changing leaders
 //!   agent       the I/O of the host agent: heartbeats, reads, writes, work
 //!   world       the event queue and its handlers: messages, elections, the controller; external: faults and
-//!               clients; host: clock, server, guard and QEMUs; replicas: disks; check: invariants after every step
+//!               clients; host: clock, server, guard and QEMUs; replicas: disks; fences: Ceph and NFS;
+//!               check: invariants after every step
 //!   breaks      rules disabled one at a time, to prove that the checker can fail
 //!   run         many seeds on all cores
 //!   scenario    one simulation in a file, with its expected log
 //! ```
 //! The decisions come from [`plasmavmc_core::plan`], [`plasmavmc_core::reconcile`],
-//! [`plasmavmc_core::replicas`], the compares of
+//! [`plasmavmc_core::replicas`], [`plasmavmc_core::ceph`], [`plasmavmc_core::nfs`], the compares of
 //! [`plasmavmc_core::transaction::Transaction`] and the deadman rule. Everything else models what the daemon does with
 //! them, and is worse than reality wherever possible: late, lost, reordered.
 //!

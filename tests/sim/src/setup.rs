@@ -50,8 +50,23 @@ impl HostSetup {
 pub enum DiskSetup {
     None,
     Shared,
+    Ceph,
+    Nfs,
     Local,
     Replicated,
+}
+
+impl DiskSetup {
+    pub fn pool(self) -> Option<PoolName> {
+        let name = match self {
+            DiskSetup::None => return None,
+            DiskSetup::Shared => "shared",
+            DiskSetup::Ceph => "ceph",
+            DiskSetup::Nfs => "nfs",
+            DiskSetup::Local | DiskSetup::Replicated => "local",
+        };
+        PoolName::new(name).ok()
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -96,13 +111,7 @@ impl VmSetup {
 
     fn spec(&self) -> Option<VmSpec> {
         let mut fields = VmSpecFields::new(VmName::new(self.name.as_str()).ok()?, 1, self.memory_mb);
-        let pool = match self.disks {
-            DiskSetup::None => None,
-            DiskSetup::Shared => Some("shared"),
-            DiskSetup::Local | DiskSetup::Replicated => Some("local"),
-        };
-        if let Some(pool) = pool {
-            let pool = PoolName::new(pool).ok()?;
+        if let Some(pool) = self.disks.pool() {
             let volume = ShortName::new(self.name.as_str()).ok()?;
             let location = DiskLocation::Volume { pool, volume };
             fields
@@ -244,7 +253,7 @@ pub struct SimSetup {
     /// When all faults are repaired, and how long the simulation continues after that.
     pub heal_at_ms: u64,
     pub converge_timeout_ms: u64,
-    /// The percentage of keeper steps that a fault follows immediately.
+    /// The percentage of the steps of keepers and of Ceph's fence that a fault follows immediately.
     pub interrupt_percent: u64,
     /// Guests issue no I/O after this time.
     pub guests_idle_from_ms: u64,

@@ -140,6 +140,10 @@ pub enum ReplyTo {
         run: u64,
         round: u64,
     },
+    Fence {
+        run: u64,
+        number: u64,
+    },
     StopGate {
         run: u64,
         vm: plasmavmc_types::VmId,
@@ -185,6 +189,7 @@ pub enum ReadPurpose {
     Session { number: u64 },
     Thaw { vm: plasmavmc_types::VmId, number: u64 },
     Control { round: u64 },
+    Fence { number: u64 },
 }
 
 impl SimStore {

@@ -8,11 +8,12 @@ use plasmavmc_core::reconcile::{
 };
 use plasmavmc_core::replicas::record;
 use plasmavmc_core::stored::{Entry, Key};
-use plasmavmc_types::{AgentPolicy, AttemptId, Disk, DiskLocation, VmId};
+use plasmavmc_types::{AgentPolicy, AttemptId, VmId};
 
 use crate::breaks::Break;
 use crate::store::{MIGRATION_COMMIT_LABEL, ReadPurpose, ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
-use crate::world::host::{SimRunState, VmWork};
+use crate::world::fences::CephStage;
+use crate::world::host::{SimHost, SimRunState, VmWork};
 use crate::world::replicas::StartApproval;
 use crate::world::{SimEvent, World};
 
@@ -41,7 +42,7 @@ impl World {
                     attempt,
                     incarnation,
                     leased,
-                    shared: has_shared_disk(snapshot, vm),
+                    shared: self.has_shared_file(vm),
                     receives: false,
                 };
                 self.begin_launch_vm(site, run, vm, work);
@@ -191,7 +192,9 @@ impl World {
     }
 
     fn remove_disks(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId)) {
-        if self.sites.iter().any(|other| other.is_executing(vm)) {
+        // Only the storage stops a guest whose guard hangs.
+        let hangs = |other: &SimHost| other.index != site && other.guard_blocked_until_ms > self.now_ms;
+        if self.sites.iter().any(|other| other.is_executing(vm) && !hangs(other)) {
             let name = self.vm_name(vm);
             self.report_violation("disks removed", format!("{name} still executes"));
         }
@@ -218,6 +221,7 @@ impl World {
             entry.activity = Some((doing, number));
             entry.work = Some(work);
             entry.approval = StartApproval::Granted;
+            entry.ceph_stage = CephStage::New;
         }
         self.schedule_in(duration_ms, SimEvent::WorkDone { site, run, vm, number });
     }
@@ -498,13 +502,6 @@ impl World {
         }
         self.send_linearizable_read(site, run, ReadPurpose::Thaw { vm, number });
     }
-}
-
-pub(super) fn has_shared_disk(snapshot: &HostSnapshot, vm: VmId) -> bool {
-    let record = snapshot.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
-    let is_shared =
-        |disk: &Disk| matches!(&disk.location, DiskLocation::Volume { pool, .. } if pool.as_str() == "shared");
-    record.is_some_and(|record| record.value.spec().disks.iter().any(is_shared))
 }
 
 fn describe_action(action: &HostAction) -> String {

@@ -6,6 +6,7 @@ use plasmavmc_core::session::{HostRights, HostSession, SessionStep};
 
 use crate::breaks::Break;
 use crate::ids;
+use crate::setup::DiskSetup;
 use crate::store::ReadPurpose;
 use crate::world::host::{SessionDriver, SimRunState, SimServer, SimVmEntry};
 use crate::world::replicas::StartApproval;
@@ -61,6 +62,8 @@ impl World {
             contact,
             entries: BTreeMap::new(),
             keepers: BTreeMap::new(),
+            ceph_jobs: BTreeMap::new(),
+            revoker: Default::default(),
             next_reconcile_ms: None,
             round: 0,
             pending_replies: 0,
@@ -70,6 +73,7 @@ impl World {
         });
         let name = here.name.clone();
         let runs_vms = !here.witness;
+        self.mount_nfs(site);
         self.log_fact(|| format!("server of {name} starts"));
         self.schedule_in(10, SimEvent::StartupRead { site, run });
         if runs_vms {
@@ -103,6 +107,7 @@ impl World {
             if let Some(work) = entry
                 .work
                 .filter(|_| begins && entry.approval == StartApproval::Granted)
+                && self.has_passed_ceph(vm, &work, entry.ceph_stage)
                 && self.rng.percent_chance(50)
             {
                 drop(self.execute_vm_work(site, vm, &work));
@@ -126,6 +131,7 @@ impl World {
         if now_ms / ADOPTION_RETRY_INTERVAL_MS != now_ms.saturating_sub(SERVER_TICK_MS) / ADOPTION_RETRY_INTERVAL_MS {
             self.retry_adoption(site);
         }
+        self.maintain_fences(site, run);
         self.schedule_reconcile(site, 1);
     }
 
@@ -202,10 +208,15 @@ impl World {
         self.sites[site].powered = false;
         self.stop_server(site, "has no power");
         self.lose_page_cache(site);
+        self.on_host_silent(site);
         let here = &mut self.sites[site];
         here.guard = None;
         let qemus = std::mem::take(&mut here.qemus);
         for (vm, _) in qemus.iter().filter(|(_, qemu)| qemu.holds_disk_lock()) {
+            if self.disk_setup(*vm) == DiskSetup::Nfs {
+                self.leave_nfs_lock(site, *vm);
+                continue;
+            }
             let held = self.rng.in_range(self.setup.delays.lock_expiry);
             self.pool.locked_until.insert(*vm, self.now_ms + held);
         }

@@ -4,7 +4,6 @@
 use plasmavmc_core::reconcile::{HostAction, HostSnapshot, MachineActivity, MemoryTransferState};
 use plasmavmc_types::{AttemptId, Incarnation, Migration, QemuExit, VmId};
 
-use super::actions::has_shared_disk;
 use crate::breaks::Break;
 use crate::world::World;
 use crate::world::host::{SimQemu, SimRunState, VmWork};
@@ -26,7 +25,7 @@ impl World {
             attempt: migration.to.attempt,
             incarnation: migration.to.placement.incarnation,
             leased: leased.is_some(),
-            shared: has_shared_disk(snapshot, vm),
+            shared: self.has_shared_file(vm),
             receives: true,
         };
         if let Some(entry) = self.vm_entry_mut(site, vm) {

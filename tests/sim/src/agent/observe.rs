@@ -6,7 +6,7 @@ use plasmavmc_core::disk_space;
 use plasmavmc_core::disk_space::{FilesystemSpace, PoolSpaceStatus, VmSpaceStatus};
 use plasmavmc_core::reconcile::{HostSnapshot, LocalVmState, MachinePhase, ObservedMachine, OwnLease, reconcile};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::conditions::DISK_FULL;
+use plasmavmc_core::vms::conditions::{DISK_ERROR, DISK_FULL};
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, Condition, HaPolicy, PauseCause, PoolName, QemuExit, QemuProcess, QemuRunState,
     ReportedGuestInfo, ShortName, VmId,
@@ -208,6 +208,10 @@ impl World {
         if let Some(claimed) = claimed.filter(|_| self.has_break(Break::ClaimWithoutAttempt)) {
             attempt = claimed.value.attempt;
         }
+        let (condition, text) = match self.storage_error(vm, qemu) {
+            Some(error) => (DISK_ERROR, error),
+            None => (DISK_FULL, "a write found no room"),
+        };
         ObservedMachine {
             attempt,
             observed,
@@ -224,12 +228,12 @@ impl World {
             guest: ReportedGuestInfo::default(),
             ready: None,
             disconnected_nics: Default::default(),
-            conditions: ShortName::new(DISK_FULL)
+            conditions: ShortName::new(condition)
                 .into_iter()
                 .filter(|_| qemu.run == SimRunState::Paused(PauseCause::IoError))
                 .map(|name| Condition {
                     name,
-                    text: "a write found no room".to_owned(),
+                    text: text.to_owned(),
                 })
                 .collect(),
             log_tail: String::new(),

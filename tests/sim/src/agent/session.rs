@@ -127,11 +127,12 @@ impl World {
             vcpus: 64,
             memory_mb: here.memory_mb,
         };
-        let facts = HostInfo {
+        let mut facts = HostInfo {
             pools: shared.iter().cloned().chain(local).collect(),
             shared_pools: shared,
             ..HostInfo::default()
         };
+        self.fences.report_pools(&here.name, &mut facts);
         if self.has_break(Break::ShorterAtOnce) {
             heartbeat.terms = LeaseTerms::from_timings(&self.timings(site));
         }

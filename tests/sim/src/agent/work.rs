@@ -35,6 +35,12 @@ impl World {
             let duration_ms = self.rng.in_range(self.setup.delays.launch);
             return self.schedule_in(duration_ms, SimEvent::WorkDone { site, run, vm, number });
         }
+        if self.step_ceph_action(site, run, vm, number) {
+            return;
+        }
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         let Some(work) = entry.work.take() else { return };
         if let VmWork::Operation { ordered, is_refused } = &work {
             return self.execute_operation(site, vm, ordered, *is_refused);
@@ -63,7 +69,7 @@ impl World {
     }
 
     /// Makes a launch fail in a random way, possibly with leftovers.
-    fn inject_launch_failure(&mut self, site: usize, vm: VmId, work: &VmWork) -> VmWorkFailure {
+    pub fn inject_launch_failure(&mut self, site: usize, vm: VmId, work: &VmWork) -> VmWorkFailure {
         if self.rng.percent_chance(30) {
             drop(self.execute_vm_work(site, vm, work));
         }
@@ -107,7 +113,7 @@ impl World {
         }
     }
 
-    fn on_launch_result(&mut self, site: usize, vm: VmId, attempt: AttemptId, done: Result<(), VmWorkFailure>) {
+    pub fn on_launch_result(&mut self, site: usize, vm: VmId, attempt: AttemptId, done: Result<(), VmWorkFailure>) {
         let leased = self.sites[site].live_qemu(vm).map(|qemu| qemu.leased);
         if let Err((_, text)) = &done {
             let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
@@ -181,13 +187,11 @@ impl World {
         if here.live_qemu(vm).is_some() {
             return waits("a QEMU of it has the directory");
         }
-        if *shared && !receives {
-            if let Err(text) = self.create_claim_file(site, vm, *incarnation) {
-                return waits(text);
-            }
-            if self.is_disk_locked(vm) {
-                return waits("somebody else has the lock of its disk");
-            }
+        if *shared
+            && !receives
+            && let Err(text) = self.claim_shared_file(site, vm, *incarnation)
+        {
+            return waits(text);
         }
         if !self.open_disks(site, vm, *attempt) {
             return Err((LaunchFailureKind::Refused, "its disks are missing".to_owned()));
@@ -207,11 +211,13 @@ impl World {
             stopped: false,
             freeze_mark: false,
             shared: *shared,
+            is_cut_off: false,
             pid: self.pids,
             booted_ms: self.now_ms,
             agent_is_silent: false,
             monitor_is_silent: false,
         };
+        self.connect_to_storage(site, vm, &qemu);
         let here = &mut self.sites[site];
         here.qemus.insert(vm, qemu);
         if let Some(guard) = &mut here.guard {
@@ -224,10 +230,20 @@ impl World {
         Ok(())
     }
 
+    fn claim_shared_file(&mut self, site: usize, vm: VmId, incarnation: Incarnation) -> Result<(), &'static str> {
+        self.create_claim_file(site, vm, incarnation)?;
+        if self.is_disk_locked(vm) {
+            self.check_wait_for_lock(site, vm);
+            return Err("somebody else has the lock of its disk");
+        }
+        Ok(())
+    }
+
     /// Whether a process holds the lock of the VM's disk, or a dead host still does.
     pub(super) fn is_disk_locked(&self, vm: VmId) -> bool {
         let expires = self.pool.locked_until.get(&vm).copied().unwrap_or(0);
         expires > self.now_ms
+            || self.has_orphaned_nfs_lock(vm)
             || self
                 .sites
                 .iter()

@@ -1,6 +1,7 @@
 //! Derives the cluster, its faults and its clients from a seed.
 
 mod faults;
+mod fences;
 mod replicas;
 mod rules;
 
@@ -23,7 +24,7 @@ pub enum FaultProfile {
     Mixed,
     /// VMs without disks, so that only the leases protect them; the network and the servers fail.
     Net,
-    /// Whole hosts are paused; only the locks of the disks protect the VMs.
+    /// Whole hosts are paused; only the locks and the fences of the disks protect the VMs.
     Pauses,
     /// Only the switch fails: no host may be fenced.
     SwitchOutages,
@@ -60,6 +61,7 @@ impl FaultProfile {
             None if seed / 40 % 2 == 1 => replicas,
             None => default_profile,
             Some(broken) if broken.affects_replicas() => replicas,
+            Some(broken) if fences::storage_of(broken).is_some() => FaultProfile::Pauses,
             Some(Break::FenceAfterGap | Break::FenceWithoutQuorum) => FaultProfile::SwitchOutages,
             Some(Break::SecondInstanceEarly | Break::StrangerAfterFence | Break::ClaimWithoutAttempt) => {
                 FaultProfile::Clone
@@ -142,6 +144,7 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     if has_rules && broken.is_none_or(Break::needs_rules) {
         rules::add(&mut setup, &mut events);
     }
+    fences::add(&mut setup, profile, broken, &mut events);
     events.push((HEAL_AT_MS, ExternalEvent::Heal));
     (setup, events)
 }

@@ -310,14 +310,11 @@ impl ScenarioParser {
             ["migrate", name, to] => ExternalEvent::Migrate(vm(name)?, host(to)?),
             ["cancel", name] => ExternalEvent::Cancel(vm(name)?),
             [word @ ("fill" | "empty"), name] => ExternalEvent::PoolsFull(host(name)?, *word == "fill"),
-            ["broken", name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, true),
-            ["mended", name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, false),
+            [is @ ("broken" | "mended"), name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, *is == "broken"),
             ["timings", changed @ ..] => ExternalEvent::Timings(self.timings(changed)?),
             ["recover", name, from] => ExternalEvent::Recover(vm(name)?, host(from)?),
             [word, on] if let Some(fault) = StorageFault::from_name(word) => ExternalEvent::Storage(host(on)?, fault),
-            [word, name] if let Some(request) = DiskRequest::from_name(word) => {
-                ExternalEvent::Disks(vm(name)?, request)
-            }
+            [word, name] if let Some(asked) = DiskRequest::from_name(word) => ExternalEvent::Disks(vm(name)?, asked),
             ["heal"] => ExternalEvent::Heal,
             other => return Err(format!("{} is no command", other.join(" "))),
         })
@@ -372,9 +369,13 @@ fn parse_disk_setup(text: &str) -> ParseResult<DiskSetup> {
     match text {
         "none" => Ok(DiskSetup::None),
         "shared" => Ok(DiskSetup::Shared),
+        "ceph" => Ok(DiskSetup::Ceph),
+        "nfs" => Ok(DiskSetup::Nfs),
         "local" => Ok(DiskSetup::Local),
         "replicated" => Ok(DiskSetup::Replicated),
-        other => Err(format!("disks are none, shared, local or replicated, not {other}")),
+        other => Err(format!(
+            "disks are none, shared, ceph, nfs, local or replicated, not {other}"
+        )),
     }
 }
 

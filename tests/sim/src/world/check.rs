@@ -412,7 +412,11 @@ impl World {
                 missing.push(format!("{name} waits for room, and there is some"));
             }
             let points = known.restore_points.as_ref().map(|points| &points.value);
-            if let Some(job) = points.and_then(|it| it.stopped_by.or(it.replacing).or(it.disk_move.as_ref().map(|it| it.job))) {
+            if let Some(job) = points.and_then(|it| {
+                it.stopped_by
+                    .or(it.replacing)
+                    .or(it.disk_move.as_ref().map(|it| it.job))
+            }) {
                 missing.push(format!("{name} still waits for job {job}"));
             }
             if !is_on {
@@ -446,6 +450,7 @@ impl World {
             }
         }
         missing.extend(self.unfinished_work());
+        missing.extend(self.fence_gaps());
         if missing.is_empty() {
             return self.unlisted_problems();
         }

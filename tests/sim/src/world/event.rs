@@ -2,6 +2,7 @@
 
 use plasmavmc_types::{AttemptId, Epoch, VmId};
 
+use super::fences::{Answer, FenceEvent};
 use super::uptimes::UptimeQuery;
 use crate::store::TxnOutcome;
 use crate::world::external::ExternalEvent;
@@ -164,6 +165,13 @@ pub enum SimEvent {
         vm: VmId,
         attempt: AttemptId,
     },
+    Fence(FenceEvent),
+    FenceAnswer {
+        site: usize,
+        run: u64,
+        number: u64,
+        answer: Answer,
+    },
     External(ExternalEvent),
 }
 
@@ -188,6 +196,7 @@ impl SimEvent {
             | SimEvent::Reconcile { site, .. }
             | SimEvent::WriteTimeout { site, .. }
             | SimEvent::WorkDone { site, .. }
+            | SimEvent::FenceAnswer { site, .. }
             | SimEvent::Frozen { site, .. }
             | SimEvent::ThawRequest { site, .. }
             | SimEvent::LeaseRequest { site, .. }

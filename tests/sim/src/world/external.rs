@@ -118,7 +118,7 @@ impl World {
             ExternalEvent::KillServer(site) => self.stop_server(site, "is killed"),
             ExternalEvent::StartServer(site) => self.start_server(site),
             ExternalEvent::KillGuard(site) => self.kill_guard(site),
-            ExternalEvent::Pause(site) if self.sites[site].powered => self.sites[site].paused = true,
+            ExternalEvent::Pause(site) if self.sites[site].powered => self.pause_host(site),
             ExternalEvent::Pause(_) => {}
             ExternalEvent::BreakGuard(site, is_broken) => self.set_guard_broken(site, is_broken),
             ExternalEvent::BlockGuard(site, for_ms) => self.block_guard(site, for_ms),

@@ -86,9 +86,14 @@ impl World {
         }
     }
 
+    pub(super) fn pause_host(&mut self, site: usize) {
+        self.sites[site].paused = true;
+        self.on_host_silent(site);
+    }
+
     pub fn suspend_host(&mut self, site: usize) {
         if self.sites[site].powered {
-            self.sites[site].paused = true;
+            self.pause_host(site);
             self.sites[site].suspended_ms = Some(self.local_ms(site));
         }
     }
@@ -156,8 +161,10 @@ impl World {
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(|qemu| qemu.is_alive()) else {
             return;
         };
+        let before = *qemu;
         qemu.run = SimRunState::Gone(how);
         qemu.stopped = false;
+        self.on_qemu_exit(&before, how);
         let (name, vm_name) = (self.sites[site].name.clone(), self.vm_name(vm));
         self.log_fact(|| format!("{vm_name} ended on {name}: QEMU {}", how));
         self.schedule_reconcile(site, 2);

@@ -19,6 +19,7 @@ use plasmavmc_types::{
     AttemptId, BootId, Epoch, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, QemuExit, VmId, Volume,
 };
 
+use crate::world::fences::{CephJob, CephStage, Revoker};
 use crate::world::replicas::{Keeper, StartApproval, Storage};
 
 /// A clock with its own rate and offset.
@@ -70,6 +71,8 @@ pub struct SimQemu {
     pub freeze_mark: bool,
     /// It has a disk in the shared pool, and holds its lock.
     pub shared: bool,
+    /// It is on Ceph's blocklist, or has lost its locks on the NFS server.
+    pub is_cut_off: bool,
     pub pid: u32,
     /// The version of the guest's state. It increases when the guest boots, or resumes after its memory was sent.
     pub memory_version: u64,
@@ -90,6 +93,7 @@ impl SimQemu {
 
     pub fn holds_disk_lock(&self) -> bool {
         self.shared
+            && !self.is_cut_off
             && !matches!(
                 self.run,
                 SimRunState::Gone(_) | SimRunState::Incoming { .. } | SimRunState::PostMigrate
@@ -195,6 +199,7 @@ pub struct SimVmEntry {
     pub activity: Option<(MachineActivity, u64)>,
     pub work: Option<VmWork>,
     pub approval: StartApproval,
+    pub ceph_stage: CephStage,
     pub lease_action: Option<(LeaseActivity, u64)>,
     pub thawing: Option<(Incarnation, Epoch, AttemptId)>,
     pub writing: Option<u64>,
@@ -228,6 +233,7 @@ impl SimVmEntry {
             activity: None,
             work: None,
             approval: StartApproval::Granted,
+            ceph_stage: CephStage::New,
             lease_action: None,
             thawing: None,
             writing: None,
@@ -280,6 +286,9 @@ pub struct SimServer {
     pub contact: SessionDriver,
     pub entries: BTreeMap<VmId, SimVmEntry>,
     pub keepers: BTreeMap<VmId, Keeper>,
+    /// By the number of the answer that each waits for.
+    pub ceph_jobs: BTreeMap<u64, CephJob>,
+    pub revoker: Revoker,
     pub next_reconcile_ms: Option<u64>,
     /// The current round of the controller, and the number of missing answers.
     pub round: u64,

@@ -1,5 +1,6 @@
 //! Proposals and reads on their way: late, lost, or without anyone to answer to.
 
+use super::fences::Answer;
 use super::{SimEvent, World};
 use crate::store::{PendingRead, Proposal, ReadPurpose, ReplyTo, SimTxn, TxnOutcome};
 
@@ -117,6 +118,7 @@ impl World {
             ReplyTo::Heartbeat { run, sent } => self.on_heartbeat_result(site, run, sent, outcome),
             ReplyTo::Write { run, vm, number } => self.on_write_result(site, run, (vm, number), outcome),
             ReplyTo::StopGate { run, vm, number } => self.on_stop_check_result(site, run, (vm, number), outcome),
+            ReplyTo::Fence { run, number } => self.on_fence_answer(site, run, number, Answer::Commit(outcome)),
             ReplyTo::Control { run, round } => self.on_control_result(site, run, round),
         }
     }
@@ -203,6 +205,7 @@ impl World {
             ReadPurpose::CatchUp => self.on_view_caught_up(site, run, index),
             ReadPurpose::Session { number } => self.on_session_read(site, run, number, index),
             ReadPurpose::Thaw { vm, number } => self.on_thaw_read(site, run, (vm, number), index),
+            ReadPurpose::Fence { number } => self.on_fence_answer(site, run, number, Answer::Read { index }),
             ReadPurpose::Control { round } => {
                 let issued = self.sites[site].clock.local_ms_at(read.issued_ms);
                 if let Some(server) = self.sites[site].server_for_run(run) {

@@ -7,6 +7,7 @@ pub mod check;
 mod control;
 mod event;
 pub mod external;
+pub mod fences;
 mod guard;
 pub mod host;
 mod messages;
@@ -67,6 +68,10 @@ pub struct SimCounters {
     pub starts: u64,
     pub migrations: u64,
     pub elections: u64,
+    /// Clients that Ceph has blocklisted, revocations of NFS locks, and writes that failed because of either.
+    pub blocklisted: u64,
+    pub revocations: u64,
+    pub refused_writes: u64,
     /// Seeds in which a replica got in sync.
     pub replicated_seeds: u64,
     /// Writes and flushes of guests.
@@ -99,6 +104,9 @@ impl std::ops::AddAssign for SimCounters {
         self.starts += other.starts;
         self.migrations += other.migrations;
         self.elections += other.elections;
+        self.blocklisted += other.blocklisted;
+        self.revocations += other.revocations;
+        self.refused_writes += other.refused_writes;
         self.replicated_seeds += other.replicated_seeds;
         self.acknowledged += other.acknowledged;
         self.resyncs += other.resyncs;
@@ -137,6 +145,7 @@ pub struct World {
     /// Links that drop messages, by sender and receiver.
     pub cut_links: BTreeSet<(usize, usize)>,
     pub pool: SharedPool,
+    pub fences: fences::Fences,
     pub log: SimLog,
     pub checker: InvariantChecker,
     pub counts: SimCounters,
@@ -165,6 +174,7 @@ impl World {
                 view.hosts.entry(ids::host(index as u64 + 1)).or_default().record = Some(record);
             }
         }
+        let fences = fences::Fences::new(&setup, &mut view);
         let rng = Rng::new(setup.seed);
         let mut world = Self {
             now_ms: 0,
@@ -174,6 +184,7 @@ impl World {
             sites: Vec::new(),
             cut_links: BTreeSet::new(),
             pool: SharedPool::default(),
+            fences,
             log: SimLog::new(log_level),
             checker: InvariantChecker::default(),
             counts: SimCounters::default(),
@@ -291,6 +302,15 @@ impl World {
         self.vm_setup(vm).map_or_else(|| vm.to_string(), |vm| vm.name.clone())
     }
 
+    pub fn disk_setup(&self, vm: VmId) -> DiskSetup {
+        self.vm_setup(vm).map_or(DiskSetup::None, |vm| vm.disks)
+    }
+
+    /// Whether its QEMU locks a file that other hosts can open.
+    pub fn has_shared_file(&self, vm: VmId) -> bool {
+        matches!(self.disk_setup(vm), DiskSetup::Shared | DiskSetup::Nfs)
+    }
+
     pub fn has_local_disks(&self, vm: VmId) -> bool {
         self.vm_setup(vm)
             .is_some_and(|vm| matches!(vm.disks, DiskSetup::Local | DiskSetup::Replicated))
@@ -315,6 +335,7 @@ impl World {
             self.now_ms = at_ms;
             self.counts.steps += 1;
             self.dispatch_event(event);
+            self.write_to_remote_disks();
             self.check_invariants();
         }
         true
@@ -383,6 +404,13 @@ impl World {
             SimEvent::StartGuard { site } => self.start_guard(site),
             SimEvent::GuardTick { site, run } => self.guard_tick(site, run),
             SimEvent::GuardKills { site, vm, attempt } => self.on_guard_kill(site, vm, attempt),
+            SimEvent::Fence(event) => self.on_fence_event(event),
+            SimEvent::FenceAnswer {
+                site,
+                run,
+                number,
+                answer,
+            } => self.on_fence_answer(site, run, number, answer),
             SimEvent::External(outside) => self.apply_external_event(outside),
         }
     }

@@ -109,6 +109,19 @@ fn disabled_rules_of_replicas_lose_snapshots() {
 }
 
 #[test]
+fn disabled_rules_of_fences_have_consequences() {
+    for (broken, rule) in [
+        (Break::CephNoBlocklist, "no old write"),
+        (Break::CephLateRegister, "no old write"),
+        (Break::CephNoEvict, "no old write"),
+        (Break::NfsRevokeEarly, "healthy hosts keep their locks"),
+        (Break::NfsNoRevoke, "no wait for the lease"),
+    ] {
+        assert_eq!(detect_break(1, 200, broken).rule, Some(rule), "{}", broken.word());
+    }
+}
+
+#[test]
 fn a_stopped_vm_that_cannot_follow_its_only_replica_is_listed() {
     assert_eq!(simulate_seed(6_703_660, None, None).0.violations, []);
 }
