@@ -60,7 +60,7 @@ fn pool_to_api(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> PoolDe
             }
         } else {
             let problem = facts.pool_problem(name);
-            let problem = problem.unwrap_or("the host has not reported it: it is offline, or has an older version");
+            let problem = problem.unwrap_or("the host has not reported it: it may be offline");
             shown.problems.insert(view.host_name(host), problem.to_owned());
         }
     }

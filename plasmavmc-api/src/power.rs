@@ -39,7 +39,6 @@ pub async fn switch(member: &Member, host: HostId, request: SwitchPowerRequest) 
     let call = |mut server: peers::NodeRpcClient| async move { server.switch_power(request).await };
     let refuse = |status: Status| match status.code() {
         tonic::Code::FailedPrecondition => Err(status.message().to_owned()),
-        tonic::Code::Unimplemented => Err("its version is too old".to_owned()),
         _ => Ok(None),
     };
     let answer = peers::call(&member.tls.client_config, &address, CALL_TIMEOUT, call).await;

@@ -63,7 +63,7 @@ pub async fn fetch_for_host(member: &Member, backend: &Backend, name: &str) -> R
         .await
         .map_err(|_| ApiError::Remote {
             code: Code::FailedPrecondition,
-            message: format!("host {name} does not report its usage: it is offline, or has an older version"),
+            message: format!("host {name} does not report its usage: it may be offline"),
         })
 }
 

@@ -66,15 +66,11 @@ where
         Ok(package) => return Ok(Response::new(HostPackage { host, ..package })),
         Err(status) => status,
     };
-    let (code, why) = match status.code() {
-        Code::Unimplemented => (
-            Code::FailedPrecondition,
-            "its version does not support remote upgrades: install the package on that host manually",
-        ),
-        Code::FailedPrecondition => (Code::FailedPrecondition, status.message()),
-        _ => (Code::Unavailable, status.message()),
+    let code = match status.code() {
+        Code::FailedPrecondition => Code::FailedPrecondition,
+        _ => Code::Unavailable,
     };
-    let message = format!("host {host}: {why}");
+    let message = format!("host {host}: {}", status.message());
     Err(ApiError::Remote { code, message }.into())
 }
 

@@ -15,7 +15,7 @@ use crate::progress::{self, ProgressLine};
 use crate::show::moves_table;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The leader begins the next migration at once, unless its version is too old for that.
+/// The leader begins the next migration at once.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Shows the migrations off a host. Returns the host once none of its remaining VMs will migrate.
@@ -29,7 +29,7 @@ pub async fn follow_drain(context: &Context, mut host: Host) -> Result<Host, Fai
         if first.state() == State::Migrates {
             last_progress = Instant::now();
         } else if last_progress.elapsed() > START_TIMEOUT {
-            let why = "the leader did not start a migration. Its version may be too old".to_owned();
+            let why = "the leader did not start a migration".to_owned();
             let action = format!("draining host {}", host.name);
             return Err(Failure::StreamBroken { action, why });
         }

@@ -72,7 +72,7 @@ impl Authority {
             let mut config = ServerConfig::builder_with_provider(crypto_provider())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_client_cert_verifier(Arc::new(verifier))
-                // Servers of earlier versions ask for a name, and accept only the certificate of the cluster.
+                // The cluster port never shows the public certificate.
                 .with_cert_resolver(match is_mandatory {
                     true => trust.clone(),
                     false => Arc::new(ByServerName(Arc::clone(&trust))),

@@ -51,7 +51,7 @@ pub enum LayerError {
     Refused(#[from] PreflightError),
     #[error("cannot read or modify the disk files")]
     Io(#[from] io::Error),
-    #[error("disk {0} was opened by an older version, or its files have changed since: restart or migrate the VM once")]
+    #[error("the files of disk {0} are not those that its QEMU has opened: restart or migrate the VM once")]
     ChainMismatch(ShortName),
     #[error("disk {0} has too many layers: try again after deleted snapshots have been merged")]
     TooManyLayers(ShortName),

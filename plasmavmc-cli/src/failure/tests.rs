@@ -171,14 +171,6 @@ fn whoever_is_not_allowed_to_is_told_how_to_become_it() {
         let text = failure.to_text();
         assert!(text.contains(remedy) && !text.contains("systemctl"), "{text}");
     }
-    let told = ErrorResponse::from_status(&Status::permission_denied(
-        "it has expired: 'plasmavmc cluster token' prints one",
-    ));
-    let failure = Failure::Rejected {
-        action: "join".to_owned(),
-        answer: Box::new(told),
-    };
-    assert!(!failure.to_text().contains("->"), "{}", failure.to_text());
 }
 
 #[test]

@@ -158,8 +158,6 @@ fn response_remedies(answer: &ErrorResponse) -> Vec<String> {
         Code::Unimplemented => {
             "the server is older than this client; upgrade the server, or use the matching version of plasmavmc"
         }
-        // Servers of earlier versions name a command themselves.
-        Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
         Code::Unauthenticated => LOGIN_HINT,
         Code::PermissionDenied => "check your role: plasmavmc whoami; an admin can assign a different role",
         _ => return Vec::new(),

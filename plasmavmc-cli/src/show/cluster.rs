@@ -68,7 +68,6 @@ fn failover_text(status: &ClusterStatus) -> String {
     let waiting = &tolerance.vms;
     let answer = match waiting.len() {
         _ if tolerance.verdict() == Verdict::Tolerant => "yes".to_owned(),
-        0 if status.has_quorum && status.tolerance.is_none() => "unknown, this server is too old".to_owned(),
         0 => "no, quorum would be lost".to_owned(),
         1..=MAX_NAMES => format!("no, not protected: {}", waiting.join(", ")),
         all => format!(
@@ -93,15 +92,12 @@ pub fn host_loss_table(fates: &[VmFate], colours: bool) -> String {
 
 /// The failover timings, and the hosts whose heartbeats report different ones.
 fn timings_lines(detail: &mut DetailView, status: &ClusterStatus) {
-    // A server of an earlier version does not report all of them.
-    if status.heartbeat_ms > 0 {
-        let [heartbeat, freeze, failover] =
-            [status.heartbeat_ms, status.freeze_after_ms, status.failover_after_ms].map(format_duration_ms);
-        detail.add_line(
-            "timings",
-            format!("heartbeat {heartbeat}, freeze after {freeze}, failover after {failover}"),
-        );
-    }
+    let [heartbeat, freeze, failover] =
+        [status.heartbeat_ms, status.freeze_after_ms, status.failover_after_ms].map(format_duration_ms);
+    detail.add_line(
+        "timings",
+        format!("heartbeat {heartbeat}, freeze after {freeze}, failover after {failover}"),
+    );
     let others = status.other_timings.iter().map(|other| {
         let [freeze, failover] = [other.freeze_after_ms, other.failover_after_ms].map(format_duration_ms);
         format!("{}: freeze after {freeze}, failover after {failover}", other.host)

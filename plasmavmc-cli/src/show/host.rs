@@ -74,7 +74,7 @@ pub fn moves_table(moves: &[BalanceMove], colours: bool) -> String {
 }
 
 pub fn pools_table(pools: &[Pool], colours: bool) -> String {
-    // A host of an older version does not report its space.
+    // The host has not reported the space of this pool.
     let space_cell = |pool: &Pool, mb: u64| match pool.directory.as_str() {
         "" => Cell::number("-"),
         _ => Cell::number(format_space_mb(mb)),

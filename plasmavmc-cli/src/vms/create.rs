@@ -87,14 +87,9 @@ pub fn general_defaults() -> VmDefaults {
 /// The defaults for a VM that boots from this image or ISO.
 pub async fn fetch_vm_defaults(context: &Context, image: &str, os: i32) -> Result<VmDefaults, Failure> {
     let image = image.to_owned();
-    match context
+    context
         .call("get the VM defaults", GetVmDefaultsRequest { image, os })
         .await
-    {
-        // A server that has not been upgraded yet.
-        Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::Unimplemented => Ok(general_defaults()),
-        answer => answer,
-    }
 }
 
 /// Returns when the VM runs. Its image is pulled first, if necessary.
@@ -725,7 +720,7 @@ mod tests {
             "CreateVm" if !CreateVmRequest::decode(request).unwrap().exposed_ports.is_empty() => {
                 Err(Status::invalid_argument("exposed_ports needs a network card"))
             }
-            "GetVmDefaults" => Err(Status::unimplemented("too old")),
+            "GetVmDefaults" => single_response(&general_defaults()),
             _ => Err(Status::invalid_argument("disks[0].size_mb is 0 MiB")),
         })
         .await;

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use plasmavmc_proto::api::{CloudInit, SetSshKeysRequest};
 use plasmavmc_types::SshKey;
 use serde::de::IgnoredAny;
-use tonic::Code;
 
 use super::file::read;
 use crate::args::GuestArgs;
@@ -37,12 +36,7 @@ pub async fn choose_ssh_keys(context: &Context, cloud_init: &mut CloudInit) -> R
     }
     let screen = &context.screen;
     let call = context.call("get the SSH keys", SetSshKeysRequest::default());
-    let cluster_keys = match call.await {
-        Ok(answer) => answer.ssh_keys,
-        // Servers of earlier versions have none.
-        Err(Failure::Rejected { answer, .. }) if answer.code == Code::Unimplemented => Vec::new(),
-        Err(failure) => return Err(failure),
-    };
+    let cluster_keys = call.await?.ssh_keys;
     if !cluster_keys.is_empty() {
         let names: Vec<&str> = cluster_keys.iter().map(|key| key_comment(key).unwrap_or(key)).collect();
         let names = names.join(", ");

@@ -501,7 +501,7 @@ impl Keeper {
                 .open_export(&open, &name)
                 .await
                 .map_err(|error| error_chain(&error)),
-            _ => Err("the VM's host runs an older version: upgrade it".to_owned()),
+            _ => Err("the request does not match the state of the replica".to_owned()),
         };
         // After an error, the VM's host tries again with another export.
         let _ = open.responses.try_send(response.map_err(Status::failed_precondition));

@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_name_is_the_same_for_ever_and_fits_and_is_its_own() {
-        // This value must never change: running VMs were named by an earlier version.
+        // This value must never change: the taps of running VMs outlive an upgrade.
         assert_eq!(tap_name(vm(1), &label("net0")), "pv7821f2bee260");
         let mut names = std::collections::BTreeSet::new();
         for id in 0..64 {

@@ -62,7 +62,7 @@ pub struct MemberEndpoint {
     pub client_port_tls: PortTls,
 }
 
-/// The authority in this directory, or a new one if it is lost, or if the cluster is from a version without any.
+/// The authority in this directory, or a new one if it is lost.
 pub fn load_or_generate_authority(directory: &Path) -> Result<Authority, IdentityError> {
     let authority = match Authority::load(directory)? {
         Some(authority) => authority,

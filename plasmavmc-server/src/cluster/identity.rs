@@ -208,9 +208,6 @@ mod tests {
         };
         let directory = tempfile::tempdir().unwrap();
         let host = HostIdentity::load_or_create(directory.path(), told(false, false)).unwrap();
-        // The format from before there were witnesses.
-        let text = std::fs::read_to_string(directory.path().join("host.json")).unwrap();
-        assert!(!text.contains("witness"), "{text}");
         let error = HostIdentity::load_or_create(directory.path(), told(true, true)).unwrap_err();
         assert!(matches!(error, IdentityError::CannotBecomeWitness));
         let witness = HostIdentity::load_or_create(directory.path(), told(true, false)).unwrap();

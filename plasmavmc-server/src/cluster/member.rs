@@ -85,9 +85,8 @@ pub enum MemberError {
     Store(#[from] StartError),
     #[error(
         "the cluster CA certificate ca.pem is missing from {0}: copy this directory from another \
-         host of the cluster. If no host has it, the cluster was created by an earlier version: \
-         run 'plasmavmc-server recover' on one host to create a new cluster with the same VMs. \
-         Shut down the other hosts, and rejoin them with an empty data directory"
+         host of the cluster. If no host has it, run 'plasmavmc-server recover' on one host to create a new \
+         cluster with the same VMs. Shut down the other hosts, and rejoin them with an empty data directory"
     )]
     NoAuthority(PathBuf),
     #[error(transparent)]

@@ -25,7 +25,7 @@ use plasmavmc_types::HostId;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// How long a host may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -149,11 +149,7 @@ async fn active_authorities(member: &Member) -> Vec<(String, Option<String>)> {
 fn check_all_responded(answers: &[AuthorityReply]) -> Result<(), ApiError> {
     let silent = answers.iter().filter_map(|(host, shown)| {
         let status = shown.as_ref().err()?;
-        let why = match status.code() {
-            Code::Unimplemented => "its server runs an older version",
-            _ => status.message(),
-        };
-        Some(format!("{host} ({why})"))
+        Some(format!("{host} ({})", status.message()))
     });
     let silent: Vec<String> = silent.collect();
     match silent.is_empty() {

@@ -196,7 +196,6 @@ log_in_to_debian() {
     plasmavmc vm delete real --force
 }
 
-# A package of an earlier version has no such setting, and needs none.
 allow_unsigned_upgrade() {
     sed -i 's/^#allow_unsigned/allow_unsigned/' /etc/plasmavmc/server.toml
     systemctl restart plasmavmc-server

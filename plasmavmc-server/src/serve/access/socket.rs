@@ -297,8 +297,7 @@ fn proc_net_address(address: SocketAddr, is_ipv6: bool) -> Option<String> {
     Some(format!("{}:{:04X}", words.collect::<String>(), address.port()))
 }
 
-/// The user's name, if somebody added it to the group. A main group does not count: earlier packages created a system
-/// user of the same name for QEMU.
+/// The user's name, if somebody added it to the group. A main group does not count.
 fn name_in_admin_group(user: u32, users: &str, groups: &str) -> Option<String> {
     let is_member = |name: &str| {
         groups.lines().any(|line| {

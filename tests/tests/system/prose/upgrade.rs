@@ -26,7 +26,7 @@ dpkg-deb --build tree older.deb
 sed -i 's/^Package: .*/Package: other/' tree/DEBIAN/control
 dpkg-deb --build tree other.deb
 rm -r tree"#;
-const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --disk pool=default,size=16M $(plasmavmc vm create --help | grep -om1 -e --copies -e --replicas) 2 \
+const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --disk pool=default,size=16M --replicas 2 \
     --prefer-host $host --wait=agent --kernel /srv/guest-kernel --initrd /srv/guest-initrd \
     --cmdline \"$(</srv/guest-cmdline)\"";
 const ALLOW_FILES: &str =
@@ -266,10 +266,6 @@ mod slow {
         counts = counted(&home, counts)?;
         ensure!(qemus() == processes, "{processes:?} ran before, now {:?}", qemus());
 
-        if earlier.is_some() {
-            // That build may be from before migrations, and then its QEMUs cannot migrate.
-            return Ok(());
-        }
         with_a_drain(&home, &package, counts)
     }
 }
