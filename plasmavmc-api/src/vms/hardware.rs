@@ -4,7 +4,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::hardware::{choose_machine_type, default_queues};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
-use plasmavmc_types::{DiskAio, MachineType, VmSpec};
+use plasmavmc_types::{MachineType, VmSpec};
 
 use crate::images::DEFAULT_POOL;
 
@@ -16,17 +16,6 @@ pub fn complete_hardware(view: &ClusterView, spec: &mut api::VmSpec, current: Op
     };
     if let Ok(requested) = requested {
         spec.machine = choose_machine_type(view, &requested, current.map(|it| &it.machine)).to_string();
-    }
-    // Earlier versions stored their default. An unchanged file must not ask for a restart because of that.
-    for existing in current
-        .iter()
-        .flat_map(|it| &it.disks)
-        .filter(|it| it.aio == Some(DiskAio::Threads))
-    {
-        let is_unspecified = |disk: &&mut api::Disk| disk.name == existing.name.as_str() && disk.aio == 0;
-        if let Some(disk) = spec.disks.iter_mut().find(is_unspecified) {
-            disk.set_aio(api::DiskAio::Threads);
-        }
     }
     let is_multiqueue = |nic: &api::Nic| {
         nic.model() == api::NicModel::Virtio && !matches!(nic.network, Some(api::nic::Network::User(_)))
