@@ -61,12 +61,8 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Session(host, before, after) => session_event(view, *host, before, after?),
         Changed::Operation(id, before, after) | Changed::Job(id, before, after) => operation_event(*id, before, after?),
         Changed::Network(name, before, after) => network_event(name, before, after),
-        Changed::Pool(name, _, Some(_)) | Changed::RemotePool(name, _, Some(_)) => {
-            Some(Event::new("pool.created", format!("pool {name} was added")))
-        }
-        Changed::Pool(name, _, None) | Changed::RemotePool(name, _, None) => {
-            Some(Event::new("pool.deleted", format!("pool {name} was removed")))
-        }
+        Changed::Pool(name, _, Some(_)) => Some(Event::new("pool.created", format!("pool {name} was added"))),
+        Changed::Pool(name, _, None) => Some(Event::new("pool.deleted", format!("pool {name} was removed"))),
         Changed::Device(name, _, Some(_)) => Some(Event::new("device.created", format!("device {name} was added"))),
         Changed::Device(name, _, None) => Some(Event::new("device.deleted", format!("device {name} was removed"))),
         Changed::DeviceReport(host, before, after) => {

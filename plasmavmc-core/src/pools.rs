@@ -49,15 +49,8 @@ impl PoolRecord {
         record.is_some_and(|record| self.hosts.is_empty() || self.hosts.contains(record.name()))
     }
 
-    pub fn key(&self, name: &PoolName) -> Key {
-        self.entry(name).key()
-    }
-
     pub fn entry(&self, name: &PoolName) -> Entry {
-        match self.remote {
-            Some(_) => Entry::RemotePool(name.clone(), self.clone()),
-            None => Entry::Pool(name.clone(), self.clone()),
-        }
+        Entry::Pool(name.clone(), self.clone())
     }
 
     /// Whether this request describes a pool that exists. It need not repeat the key.
@@ -230,9 +223,7 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
         }
     }
     let write = Transaction::new().expect_absent(Key::Pool(name.clone()));
-    Ok(Some(
-        write.expect_absent(Key::RemotePool(name.clone())).put(pool.entry(name)),
-    ))
+    Ok(Some(write.put(pool.entry(name))))
 }
 
 /// Changes the monitors, the user or the key of a Ceph pool. Empty fields of `changes` keep their value.
@@ -333,7 +324,7 @@ pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Reject
         );
         return Err(rejection(Reason::PoolInUse, message).with_detail("vm", vm));
     }
-    Ok(Transaction::new().delete_if_unchanged(existing.value.key(name), Some(existing)))
+    Ok(Transaction::new().delete_if_unchanged(Key::Pool(name.clone()), Some(existing)))
 }
 
 /// The last reports of the hosts that are to have this pool.

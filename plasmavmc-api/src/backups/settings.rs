@@ -32,7 +32,7 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     let keys = [Key::CONFIG, Key::Alerts(SingletonId), Key::Oidc(SingletonId)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
-        .chain(view.pools.iter().map(|(name, pool)| pool.value.key(name)))
+        .chain(view.pools.keys().cloned().map(Key::Pool))
         .chain(view.devices.keys().cloned().map(Key::Device))
         .chain(view.images.keys().cloned().map(Key::Image))
         .chain(view.users.keys().cloned().map(Key::User))
@@ -195,7 +195,7 @@ pub(crate) fn restore_entry(
             ));
         }
         Entry::VmRecord(vm, old) => restore_vm(view, *vm, old)?,
-        Entry::Pool(name, pool) | Entry::RemotePool(name, pool) => {
+        Entry::Pool(name, pool) => {
             match plasmavmc_core::pools::create(view, name, &crate::pools::with_new_claim(pool))? {
                 Some(write) => (write, format!("pool {name}")),
                 None => return Ok((None, None)),

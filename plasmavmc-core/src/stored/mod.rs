@@ -92,8 +92,6 @@ stored! {
     DeviceReport(HostId) = DeviceReport, "/host-devices/", "", in device_reports;
     /// The provider of single sign-on, with the secret of the client.
     Oidc(SingletonId) = OidcConfig, "/oidc/", "", in oidc;
-    /// A pool on NFS or Ceph. An older server must not see it, because it would offer a local directory in its place.
-    RemotePool(PoolName) = PoolRecord, "/remote-pools/", "", in pools;
     /// The QEMUs that may write to the VM's disks on Ceph. It outlives the VM until they have ended.
     CephClients(VmId) = Vec<CephClient>, "/ceph-clients/", "", in ceph_clients;
 }
@@ -128,7 +126,6 @@ impl Key {
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)
             | Self::Pool(_)
-            | Self::RemotePool(_)
             | Self::Device(_)
             | Self::Certificate(_)
             | Self::Environment(_) => true,

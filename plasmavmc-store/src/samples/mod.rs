@@ -218,37 +218,31 @@ pub fn user() -> User {
     }
 }
 
-fn ceph_entries(host: HostId, vm: VmId) -> [Entry; 2] {
-    use plasmavmc_core::stored::{CephClient, CephSource, RemoteStorage};
-    let pool = PoolName::new("fast").unwrap();
+fn ceph_clients(host: HostId, vm: VmId) -> Entry {
+    let client = plasmavmc_core::stored::CephClient {
+        host,
+        attempt: plasmavmc_types::AttemptId::from_uuid(vm.as_uuid()),
+        pool: PoolName::new("fast").unwrap(),
+        address: "10.0.0.7:0/42".to_owned(),
+        is_fenced: true,
+    };
+    Entry::CephClients(vm, vec![client])
+}
+
+fn pool_record() -> crate::PoolRecord {
+    use plasmavmc_core::stored::{CephSource, RemoteStorage};
     let source = CephSource {
         pool: "vms".to_owned(),
         monitors: vec!["10.0.0.1".to_owned()],
         user: "plasmavmc".to_owned(),
         key: "AQ==".to_owned(),
     };
-    let record = crate::PoolRecord {
-        is_shared: true,
-        remote: Some(RemoteStorage::Ceph(source)),
-        claim: "x".to_owned(),
-        ..Default::default()
-    };
-    let client = CephClient {
-        host,
-        attempt: plasmavmc_types::AttemptId::from_uuid(vm.as_uuid()),
-        pool: pool.clone(),
-        address: "10.0.0.7:0/42".to_owned(),
-        is_fenced: true,
-    };
-    [record.entry(&pool), Entry::CephClients(vm, vec![client])]
-}
-
-fn pool_record() -> crate::PoolRecord {
     crate::PoolRecord {
         directory: Some("/mnt/nas".into()),
         is_shared: true,
         hosts: [HostName::new("h1").unwrap()].into(),
-        ..Default::default()
+        remote: Some(RemoteStorage::Ceph(source)),
+        claim: "x".to_owned(),
     }
 }
 
@@ -579,7 +573,7 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         ..Default::default()
     };
     entries.push(Entry::Oidc(super::SingletonId, oidc));
-    entries.extend(ceph_entries(host, vm));
+    entries.push(ceph_clients(host, vm));
     entries
 }
 
