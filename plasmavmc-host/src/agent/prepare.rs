@@ -26,9 +26,7 @@ use plasmavmc_disks::pools::driver::DriverError;
 use plasmavmc_disks::pools::identity::PoolError;
 use plasmavmc_disks::pools::storage::{StorageMonitor, StorageUnresponsive};
 use plasmavmc_guard::wire::Lease;
-use plasmavmc_kvm::argv::{
-    IncomingLayout, QemuCapabilities, ResolvedImage, UefiFirmwares, VirtioFeatures, VmResources, cpu_model,
-};
+use plasmavmc_kvm::argv::{IncomingLayout, QemuCapabilities, ResolvedImage, UefiFirmwares, VmResources, cpu_model};
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, check_vhost_net, is_permanent_error};
 use plasmavmc_kvm::pool_fs::{self, if_exists};
@@ -415,14 +413,10 @@ impl Provisioner {
         lease: Option<Lease>,
     ) -> Result<StartPlan, StartError> {
         let StartAttempt { id, spec, .. } = start;
-        let best = VirtioFeatures {
-            free_page_reporting: true,
-            vhost_net: true,
-        };
-        resources.features = resources.incoming.as_ref().map_or(best, |incoming| incoming.features);
         // QEMU's own implementation has all features of the kernel's, so a guest can migrate to it.
-        resources.features.vhost_net &=
-            capabilities.accelerator == accel::Accelerator::Kvm && check_vhost_net().is_ok();
+        resources.vhost_net = resources.incoming.as_ref().is_none_or(|incoming| incoming.vhost_net)
+            && capabilities.accelerator == accel::Accelerator::Kvm
+            && check_vhost_net().is_ok();
         // So that it can get a replica later, without a restart, also of a first disk that is plugged in.
         let is_replicable = spec.disks.is_empty() || spec.can_be_replicated();
         resources.copies = is_replicable && !spec.own_pools().iter().any(|pool| self.pools.is_shared(pool));

@@ -284,10 +284,7 @@ pub(super) fn write_singleton_devices(spec: &VmSpec, resources: &VmResources, ar
         );
     }
     if spec.balloon {
-        let balloon = QemuObject::device("virtio-balloon-pci", "balloon").with_optional(
-            "free-page-reporting",
-            resources.features.free_page_reporting.then_some(true),
-        );
+        let balloon = QemuObject::device("virtio-balloon-pci", "balloon").with("free-page-reporting", true);
         device("0x05", balloon.with("deflate-on-oom", true));
     }
     if spec.watchdog == GuestWatchdog::I6300esb {

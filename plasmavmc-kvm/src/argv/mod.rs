@@ -99,8 +99,8 @@ pub struct VmResources {
     /// Set if QEMU waits for the memory of a VM that migrates here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incoming: Option<IncomingLayout>,
-    #[serde(default)]
-    pub features: VirtioFeatures,
+    /// The host's kernel moves the frames of virtio cards, instead of QEMU's main loop.
+    pub vhost_net: bool,
     /// For disks that do not choose.
     #[serde(default)]
     pub default_aio: DiskAio,
@@ -138,18 +138,7 @@ pub struct IncomingLayout {
     /// After hotplug, the addresses differ from those that a fresh start assigns.
     pub slots: PciSlots,
     pub scsi_ids: BTreeMap<ShortName, usize>,
-    #[serde(default)]
-    pub features: VirtioFeatures,
-}
-
-/// Optimizations that a guest can see, so they stay the same until it stops. A VM that an older version has started has
-/// none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VirtioFeatures {
-    /// The guest returns the memory that it frees to the host.
-    pub free_page_reporting: bool,
-    /// The host's kernel moves the frames of virtio cards, instead of QEMU's main loop.
+    /// See [`VmResources::vhost_net`]. A guest can see it, so it is not switched on by a migration.
     pub vhost_net: bool,
 }
 

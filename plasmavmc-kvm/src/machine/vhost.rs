@@ -30,7 +30,7 @@ pub(super) fn enable(
     name: impl Fn(u16) -> String,
 ) -> Vec<(String, InheritedFile)> {
     let names: Vec<String> = (0..tap_count(nic)).map(name).collect();
-    if !record.placed.features.vhost_net || nic.model != NicModel::Virtio || names.is_empty() {
+    if !record.placed.vhost_net || nic.model != NicModel::Virtio || names.is_empty() {
         return Vec::new();
     }
     netdev["vhost"] = true.into();

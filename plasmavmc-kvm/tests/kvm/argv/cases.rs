@@ -102,7 +102,7 @@ fn read(path: &Path, images: &str) -> ArgvCase {
         restoring: Vec::new(),
         pci: Default::default(),
         generation_id: None,
-        features: Default::default(),
+        vhost_net: false,
         default_aio: Default::default(),
         iothread: false,
         incoming: None,
