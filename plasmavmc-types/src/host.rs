@@ -295,9 +295,8 @@ pub struct CpuCapabilities {
     pub features: String,
     /// Well-known models that it can offer in full, the best one first.
     pub models: Vec<CpuModel>,
-    /// The features of the CPU model `max`. `None` for an older server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub flags: Option<CpuFeatureSet>,
+    /// The features of the CPU model `max`.
+    pub flags: CpuFeatureSet,
 }
 
 /// What a host reports about itself in its heartbeats.
@@ -335,7 +334,7 @@ pub struct HostInfo {
     pub kvm_problem: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processor: Option<CpuCapabilities>,
-    /// `None` for an older server, and for a QEMU whose distribution names its machine types differently.
+    /// `None` for a QEMU whose distribution names its machine types differently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_versions: Option<RangeInclusive<MachineVersion>>,
     pub version: String,
@@ -360,7 +359,7 @@ impl HostInfo {
     }
 
     pub fn cpu_features(&self) -> Option<&CpuFeatureSet> {
-        self.processor.as_ref()?.flags.as_ref()
+        Some(&self.processor.as_ref()?.flags)
     }
 
     pub fn has_kvm(&self) -> bool {

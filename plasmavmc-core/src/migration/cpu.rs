@@ -27,7 +27,7 @@ mod tests {
         CpuCapabilities {
             kind: if models.contains("qemu64") { "tcg" } else { "kvm" }.to_owned(),
             features: models.to_owned(),
-            flags: None,
+            flags: Default::default(),
             models: models.split(' ').map(|name| CpuModel::new(name).unwrap()).collect(),
         }
     }

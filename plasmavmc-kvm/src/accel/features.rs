@@ -83,8 +83,6 @@ pub async fn detect_features(program: &Path, accelerator: Accelerator, cache_fil
     if let Some(cached) = boot_and_key
         .as_ref()
         .and_then(|(boot, key)| cache::lookup::<QemuFeatures>(cache_file, boot, key))
-        // An earlier version cached no flags.
-        .filter(|cached| cached.processor.flags.is_some())
     {
         return Ok(cached);
     }
@@ -132,7 +130,7 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<QemuFeatures
     let processor = CpuCapabilities {
         kind: format!("{accelerator} {}", properties.get("vendor")?.as_str()?),
         features: digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
-        flags: Some(CpuFeatureSet::from_names(features)),
+        flags: CpuFeatureSet::from_names(features),
         models: BASELINE_CPU_MODELS
             .into_iter()
             .filter(is_offered)

@@ -312,7 +312,7 @@ fn a_replica_is_kept_only_on_a_host_with_the_cpu_flags_of_its_vm() {
                     kind: "kvm GenuineIntel".to_owned(),
                     features: String::new(),
                     models: Vec::new(),
-                    flags: Some(CpuFeatureSet::from_names((host != lacking).then_some("avx2"))),
+                    flags: CpuFeatureSet::from_names((host != lacking).then_some("avx2")),
                 });
             });
         }
