@@ -5,7 +5,6 @@
 //! ROOT/vms/vm-ID       one QEMU. It is frozen as a whole
 //! ROOT/vms/services    swtpm, the storage daemons of replicas and short commands of Ceph, which guests wait for
 //! ROOT/vms/jobs        backups, imports, qemu-img
-//! ROOT/vms/adopted     QEMUs that were started without a cgroup
 //! ```
 
 use std::fs::{self, File};
@@ -18,13 +17,7 @@ use plasmavmc_types::{VmId, VmSpec};
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "io"];
 /// The kernel's default is 100. All jobs together get as much as one vCPU: with less, they time out on a busy host.
-const WEIGHTS: [(&str, u16); 5] = [
-    ("host", 1000),
-    ("vms", 100),
-    ("vms/services", 400),
-    ("vms/jobs", 100),
-    ("vms/adopted", 400),
-];
+const WEIGHTS: [(&str, u16); 4] = [("host", 1000), ("vms", 100), ("vms/services", 400), ("vms/jobs", 100)];
 const WEIGHT_PER_VCPU: u32 = 100;
 /// For QEMU itself, and for the code that it translates without KVM.
 const BASE_OVERHEAD_MB: u64 = 1536;
@@ -67,8 +60,10 @@ fn create_tree(root: &Path) -> io::Result<()> {
         .iter()
         .try_for_each(|(group, _)| fs::create_dir_all(root.join(group)))?;
     // A cgroup that distributes resources cannot have processes of its own.
-    move_processes(root, &root.join("host"), "")?;
-    move_processes(&root.join("host"), &root.join("vms/adopted"), "qemu-")?;
+    for pid in fs::read_to_string(root.join("cgroup.procs"))?.lines() {
+        // It may have exited.
+        let _ = write(&root.join("host"), "cgroup.procs", pid);
+    }
     for parent in [root, &root.join("vms")] {
         write(
             parent,
@@ -80,16 +75,6 @@ fn create_tree(root: &Path) -> io::Result<()> {
         write(&root.join(group), "cpu.weight", &weight.to_string())?;
         // Not every kernel has this file.
         let _ = write(&root.join(group), "io.weight", &weight.to_string());
-    }
-    Ok(())
-}
-
-fn move_processes(from: &Path, to: &Path, name_prefix: &str) -> io::Result<()> {
-    for pid in fs::read_to_string(from.join("cgroup.procs"))?.lines() {
-        if fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(name_prefix)) {
-            // It may have exited.
-            let _ = write(to, "cgroup.procs", pid);
-        }
     }
     Ok(())
 }
@@ -123,7 +108,7 @@ pub(crate) fn for_vm(id: VmId, spec: &VmSpec) -> Option<Cgroup> {
 /// Raises the memory limit of a running VM that gets another disk.
 pub(crate) fn update_limit(id: VmId, spec: &VmSpec) {
     if let Some(cgroup) = for_vm(id, spec) {
-        // A QEMU of an older version has neither a cgroup nor a limit.
+        // A QEMU that was started while the server had no cgroups has no limit.
         let _ = write(
             cgroup.directory.as_ref(),
             "memory.max",
