@@ -167,12 +167,6 @@ impl Client {
         expect_done(self.call(order, Vec::new(), UPGRADE_TIMEOUT).await?)
     }
 
-    /// Stops the guard.
-    pub async fn stop_guard(&self, leave_running: bool) -> Result<(), CallError> {
-        let order = GuardRequest::Stop { leave_running };
-        expect_done(self.request(order).await?)
-    }
-
     /// A call without descriptors, which the guard answers at once.
     async fn request(&self, request: GuardRequest) -> Result<CallReply, CallError> {
         self.call(request, Vec::new(), RESPONSE_TIMEOUT).await

@@ -56,7 +56,6 @@ impl Guard {
                 .set_lease(key, lease, number)
                 .and_then(|held| reply_now(GuardResponse::Held(held))),
             GuardRequest::Upgrade { program } => self.request_upgrade(requester, program),
-            GuardRequest::Stop { leave_running } => self.stop(leave_running),
         };
         match outcome {
             Ok(Some((answer, descriptor))) => self.clients.send_response(requester, answer, descriptor),
@@ -141,14 +140,5 @@ impl Guard {
         }
         self.begin_upgrade(program, Some(requester));
         Ok(None)
-    }
-
-    fn stop(&mut self, leave_running: bool) -> HandlerResult {
-        let children = self.running_count();
-        if children > 0 && !leave_running {
-            return Err(GuardRefusal::StillHolding { children });
-        }
-        self.shutting_down = true;
-        reply_now(GuardResponse::Done)
     }
 }

@@ -72,8 +72,6 @@ pub enum GuardRequest {
     },
     /// Replaces the guard's program in place. Answered by [`Answer::Done`], from the new program.
     Upgrade { program: Option<String> },
-    /// Stops the guard. Refused while it holds running children, unless `leave_running` is set.
-    Stop { leave_running: bool },
 }
 
 /// The guard's answers.

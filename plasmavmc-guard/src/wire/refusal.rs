@@ -42,8 +42,6 @@ pub enum GuardRefusal {
     LaunchDied { problem: String },
     #[error("the guard cannot write its records: {problem}")]
     Records { problem: String },
-    #[error("the guard still has {children} running VMs: stop them, or request that they be left running")]
-    StillHolding { children: usize },
     #[error("the guard upgrade failed and the previous version is still running: {problem}")]
     NotUpgraded { problem: String },
     #[error("the lease belongs to an earlier session: the guard's current epoch is {held}")]

@@ -42,7 +42,6 @@ fn messages_come_back_as_they_were_sent() {
             epoch: Epoch::FIRST,
         },
         GuardRequest::Upgrade { program: None },
-        GuardRequest::Stop { leave_running: true },
     ];
     for order in orders {
         let sent = ToGuard { number: 3, order };

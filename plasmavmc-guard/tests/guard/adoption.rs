@@ -254,21 +254,13 @@ async fn sigterm_does_not_orphan_what_runs() {
     let child = place.obedient();
     client.spawn(child.order.clone(), &[]).await.expect("spawned");
     place.signal_guard(Signal::TERM);
-    let refused = client.stop_guard(false).await;
-    assert!(
-        matches!(
-            refused,
-            Err(CallError::Refused(GuardRefusal::StillHolding { children: 1 }))
-        ),
-        "{refused:?}"
-    );
     eventually("it says why", async || {
         place.log().contains("ignoring SIGTERM").then_some(())
     })
     .await;
-    // Told to leave it running, it goes, and the next one takes it over.
-    client.stop_guard(true).await.expect("it ends");
-    assert!(place.guard_ends().success());
+    assert_eq!(client.list_children().await.expect("it still answers").len(), 1);
+    // One that is told to leave it running goes, and the next one takes it over.
+    place.kill_guard();
     place.start_guard(&["--leave-running"]);
     let list = place.client().list_children().await.expect("a list");
     assert_eq!(list[0].phase, ChildPhase::Adopted);
