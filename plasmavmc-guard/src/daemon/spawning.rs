@@ -209,11 +209,11 @@ impl Guard {
 
 fn validate_spawn_request(order: &SpawnRequest, descriptors: &[OwnedFd]) -> Result<(), GuardRefusal> {
     let mut problems = order.validation_errors();
-    if descriptors.len() != order.descriptors_expected() {
+    if descriptors.len() != order.descriptors.len() {
         problems.push(format!(
             "received {} descriptors, expected {}",
             descriptors.len(),
-            order.descriptors_expected()
+            order.descriptors.len()
         ));
     }
     if !problems.is_empty() {

@@ -83,11 +83,10 @@ fn prepare_process(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> Launc
         LaunchStep::WorkingDirectory,
         std::env::set_current_dir(&order.working_directory),
     )?;
-    let mut passed = passed.into_iter();
-    let output = map_step_error(LaunchStep::Output, steps::open_output(order, &mut passed))?;
+    let output = map_step_error(LaunchStep::Output, steps::open_output(order))?;
     let mut placed = map_step_error(
         LaunchStep::Descriptors,
-        descriptors::renumber(passed.collect(), &order.descriptors),
+        descriptors::renumber(passed, &order.descriptors),
     )?;
     map_step_error(LaunchStep::Descriptors, steps::redirect_stdio(&output))?;
     for (number, file) in (InheritedFile::FIRST_FD..).zip(&order.files) {

@@ -95,13 +95,10 @@ pub fn join_cgroup(requested: &Cgroup, notes: &mut Vec<String>) -> io::Result<Cg
     Ok(mark)
 }
 
-pub fn open_output(order: &SpawnRequest, passed: &mut impl Iterator<Item = OwnedFd>) -> io::Result<OwnedFd> {
+pub fn open_output(order: &SpawnRequest) -> io::Result<OwnedFd> {
     match &order.output {
         OutputTarget::Discard => Ok(OpenOptions::new().write(true).open("/dev/null")?.into()),
         OutputTarget::File(path) => open_log(Path::new(path)),
-        OutputTarget::Passed => passed
-            .next()
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no output descriptor was received")),
     }
 }
 

@@ -39,8 +39,7 @@ pub struct SpawnRequest {
     /// An absolute path.
     pub working_directory: String,
     pub output: OutputTarget,
-    /// The numbers that the descriptors in the packet get in the child, in the same order. If the output is passed, its
-    /// descriptor comes first in the packet and has no number here.
+    /// The numbers that the descriptors in the packet get in the child, in the same order.
     pub descriptors: Vec<i32>,
     /// They get the descriptors from [`InheritedFile::FIRST_FD`] on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -107,8 +106,6 @@ pub enum OutputTarget {
     /// Appends to this file. The path is absolute or relative to the working directory. Symbolic links, files with
     /// several hard links and anything but regular files are refused.
     File(String),
-    /// Uses the first descriptor of the packet.
-    Passed,
 }
 
 /// A file that the launcher opens before it gives up its privileges.
@@ -220,11 +217,6 @@ impl SpawnRequest {
         }
     }
 
-    /// How many descriptors must come with the order.
-    pub fn descriptors_expected(&self) -> usize {
-        self.descriptors.len() + usize::from(self.output == OutputTarget::Passed)
-    }
-
     /// Returns all problems of the order as sentences; empty if it is valid.
     pub fn validation_errors(&self) -> Vec<String> {
         let mut problems = Vec::new();
@@ -286,7 +278,7 @@ impl SpawnRequest {
     fn check_strings(&self, problems: &mut Vec<String>) {
         let log = match &self.output {
             OutputTarget::File(path) => Some(path),
-            OutputTarget::Discard | OutputTarget::Passed => None,
+            OutputTarget::Discard => None,
         };
         let cgroup = self.cgroup.as_ref().map(|cgroup| &cgroup.directory);
         let words = [&self.program, &self.working_directory]
@@ -313,10 +305,10 @@ impl SpawnRequest {
     }
 
     fn check_descriptors(&self, problems: &mut Vec<String>) {
-        if self.descriptors_expected() > MAX_DESCRIPTORS {
+        if self.descriptors.len() > MAX_DESCRIPTORS {
             problems.push(format!(
                 "{} descriptors exceed the limit of {MAX_DESCRIPTORS}",
-                self.descriptors_expected()
+                self.descriptors.len()
             ));
         }
         let mut taken = BTreeSet::new();

@@ -100,22 +100,21 @@ async fn descriptors_arrive_under_their_numbers_and_a_lock_lasts_as_long_as_the_
     let mut events = client.subscribe().await.expect("a subscription");
     let child = place.obedient();
     let mut order = child.order.clone();
-    order.arguments[1] = format!("echo through >&7; echo log; {}", order.arguments[1]);
+    order.arguments[1] = format!("echo log; echo through >&7; {}", order.arguments[1]);
     order.descriptors = vec![200, 7];
-    order.output = OutputTarget::Passed;
+    order.output = OutputTarget::File("out".to_owned());
     let (mut from_seven, seven) = std::io::pipe().expect("a pipe");
-    let (mut from_log, log) = std::io::pipe().expect("a pipe");
     let lock = fs::File::create(place.path().join("lock")).expect("a file");
     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).expect("a lock");
     let held = client
-        .spawn(order, &[log.as_fd(), lock.as_fd(), seven.as_fd()])
+        .spawn(order, &[lock.as_fd(), seven.as_fd()])
         .await
         .expect("spawned");
-    drop((seven, log, lock));
-    let (mut through, mut logged) = ([0; 8], [0; 4]);
+    drop((seven, lock));
+    let mut through = [0; 8];
     from_seven.read_exact(&mut through).expect("what the child wrote");
-    from_log.read_exact(&mut logged).expect("what the child wrote");
-    assert_eq!((&through, &logged), (b"through\n", b"log\n"));
+    assert_eq!(&through, b"through\n");
+    assert_eq!(fs::read_to_string(place.path().join("out")).expect("its log"), "log\n");
     let again = fs::File::open(place.path().join("lock")).expect("a file");
     let refused = rustix::fs::flock(&again, FlockOperation::NonBlockingLockExclusive);
     assert_eq!(
