@@ -62,10 +62,12 @@ fn prepare_and_exec(guard: &OwnedFd, assignment: &LaunchAssignment, passed: Vec<
     }
     // This is the last step for two reasons: a change of user clears the death signal, and a launcher that still waits
     // has to exit when its guard dies instead of being stopped.
-    map_step_error(
-        LaunchStep::DeathSignal,
-        steps::set_death_signal(order.death_signal, assignment.guard_pid),
-    )?;
+    if order.lease.is_some() {
+        map_step_error(
+            LaunchStep::DeathSignal,
+            steps::stop_when_guard_dies(assignment.guard_pid),
+        )?;
+    }
     Err(exec_program(order))
 }
 

@@ -13,7 +13,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use super::OriginalLimits;
 use crate::cgroup;
 use crate::records::CgroupBaseline;
-use crate::wire::{Cgroup, DeathSignal, OutputTarget, SpawnRequest};
+use crate::wire::{Cgroup, OutputTarget, SpawnRequest};
 
 /// From linux/magic.h: the type that statfs reports for a cgroup v2 directory.
 const CGROUP2_MAGIC: rustix::fs::FsWord = 0x6367_7270;
@@ -130,13 +130,9 @@ pub fn redirect_stdio(output: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-pub fn set_death_signal(signal: Option<DeathSignal>, guard_pid: i32) -> io::Result<()> {
-    let Some(signal) = signal else { return Ok(()) };
-    let signal = match signal {
-        DeathSignal::Stop => Signal::STOP,
-        DeathSignal::Kill => Signal::KILL,
-    };
-    rustix::process::set_parent_process_death_signal(Some(signal))?;
+/// A VM that may be started elsewhere must not run without a guard.
+pub fn stop_when_guard_dies(guard_pid: i32) -> io::Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(Signal::STOP))?;
     // If the guard died before the line above, the signal will never come.
     let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     if parent == Some(guard_pid) {

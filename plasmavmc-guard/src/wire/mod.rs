@@ -15,7 +15,7 @@ use plasmavmc_types::{AttemptId, Epoch, Incarnation, VmId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use order::{Cgroup, DeathSignal, InheritedFile, Lease, OpenMode, OutputTarget, SpawnRequest};
+pub use order::{Cgroup, InheritedFile, Lease, OpenMode, OutputTarget, SpawnRequest};
 pub use refusal::{GuardRefusal, LaunchStep};
 
 /// The version of everything in this module. It does not change as long as packets of older releases can still be read.

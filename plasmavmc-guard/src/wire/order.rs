@@ -55,17 +55,14 @@ pub struct SpawnRequest {
     pub cgroup: Option<Cgroup>,
     /// From -1000 (never killed) to 1000 (killed first).
     pub oom_score_adj: i16,
-    /// The signal that the child gets when the guard dies.
-    pub death_signal: Option<DeathSignal>,
-    /// The child may execute only while the guard's deadline is in the future. The field is omitted if absent: then a
-    /// guard without support for leases accepts the order, and it refuses an order with a lease that it could not
-    /// enforce.
+    /// The child may execute only while the guard's deadline is in the future. If the guard dies, the child gets
+    /// SIGSTOP, and stays stopped until a new guard decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Lease>,
 }
 
-/// The child may be started elsewhere once its host's lease has expired. Its death signal must be
-/// [`DeathSignal::Stop`]. Its cgroup, if it has one, must not be shared, because the whole cgroup is frozen with it.
+/// The child may be started elsewhere once its host's lease has expired. Its cgroup, if it has one, must not be
+/// shared, because the whole cgroup is frozen with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lease {
@@ -185,15 +182,6 @@ pub struct Cgroup {
     pub memory_max: Option<u64>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DeathSignal {
-    /// SIGSTOP: the child stays stopped until a new guard decides.
-    Stop,
-    /// SIGKILL.
-    Kill,
-}
-
 impl SpawnRequest {
     /// An order without any optional settings.
     pub fn new(key: ChildKey, program: impl Into<String>, working_directory: impl Into<String>) -> Self {
@@ -212,7 +200,6 @@ impl SpawnRequest {
             locked_memory: None,
             cgroup: None,
             oom_score_adj: 0,
-            death_signal: None,
             lease: None,
         }
     }
@@ -224,7 +211,7 @@ impl SpawnRequest {
         self.check_strings(&mut problems);
         self.check_descriptors(&mut problems);
         if let Some(lease) = &self.lease {
-            self.check_lease(lease, &mut problems);
+            problems.extend(lease.validation_errors());
         }
         if let Some(owner) = &self.owner {
             let ids = [owner.uid, owner.gid].into_iter().chain(owner.groups.iter().copied());
@@ -241,14 +228,6 @@ impl SpawnRequest {
             problems.push(format!("cgroup.cpu_weight {weight} is not in 1..=10000"));
         }
         problems
-    }
-
-    fn check_lease(&self, lease: &Lease, problems: &mut Vec<String>) {
-        if self.death_signal != Some(DeathSignal::Stop) {
-            problems
-                .push("lease: the death signal must be `stop`, or the VM keeps running if the guard exits".to_owned());
-        }
-        problems.extend(lease.validation_errors());
     }
 
     fn check_paths(&self, problems: &mut Vec<String>) {

@@ -18,7 +18,6 @@ fn order() -> SpawnRequest {
 
 fn leased() -> SpawnRequest {
     let mut order = order();
-    order.death_signal = Some(DeathSignal::Stop);
     order.lease = Some(Lease {
         incarnation: Incarnation::from_raw(3),
         claims: vec!["/pool/7.claims".to_owned()],
@@ -90,16 +89,14 @@ fn leases_are_written_like_this() {
         r#"{"lease":{"epoch":2,"until_boottime_ms":4000}}"#
     );
     let written = serde_json::to_string(&leased()).expect("encodes");
-    let expected = r#""death_signal":"stop","lease":{"incarnation":3,"claims":["/pool/7.claims"]}}"#;
+    let expected = r#""lease":{"incarnation":3,"claims":["/pool/7.claims"]}}"#;
     assert!(written.ends_with(expected), "{written}");
 }
 
 #[test]
 fn everything_wrong_with_a_lease_is_named() {
     type Break = fn(&mut SpawnRequest);
-    let cases: [(Break, &str); 6] = [
-        (|order| order.death_signal = None, "must be `stop`"),
-        (|order| order.death_signal = Some(DeathSignal::Kill), "must be `stop`"),
+    let cases: [(Break, &str); 4] = [
         (|order| claims(order).push("pool".into()), "\"pool\" is not absolute"),
         (|order| claims(order).push("/a\0b".into()), "contains a zero byte"),
         (|order| *claims(order) = vec!["/a".into(); 65], "65 directories"),

@@ -5,11 +5,11 @@ use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 
 use plasmavmc_guard::wire::socket::{self, ReceiveOutcome};
-use plasmavmc_guard::wire::{self, DeathSignal, SpawnRequest};
+use plasmavmc_guard::wire::{self, SpawnRequest};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use crate::place::{GuardFixture, PROGRAM, eventually};
+use crate::place::{GuardFixture, PROGRAM, eventually, lease};
 
 /// A launcher that was given an order, and the guard's end of its socket.
 fn launcher(order: &SpawnRequest) -> (Child, OwnedFd) {
@@ -43,10 +43,12 @@ async fn next_word(guard: &OwnedFd) -> Option<Value> {
 #[tokio::test]
 async fn a_launcher_executes_on_the_word_go_and_on_nothing_else() {
     let place = GuardFixture::empty();
-    for death_signal in [None, Some(DeathSignal::Stop), Some(DeathSignal::Kill)] {
+    for is_leased in [false, true] {
         for (word, runs) in [(Some(json!("go")), true), (None, false), (Some(json!("run")), false)] {
             let mut order = place.script("echo $0 > executed");
-            order.death_signal = death_signal;
+            if is_leased {
+                lease(&mut order, 1, &[]);
+            }
             let (mut launcher, guard) = launcher(&order);
             let prepared = next_word(&guard).await.expect("a word");
             assert!(prepared.get("prepared").is_some(), "{prepared}");
@@ -69,7 +71,7 @@ async fn a_launcher_executes_on_the_word_go_and_on_nothing_else() {
 async fn a_launcher_without_its_guard_does_not_execute_what_the_guards_death_should_stop() {
     let place = GuardFixture::empty();
     let mut order = place.script("echo $0 > executed");
-    order.death_signal = Some(DeathSignal::Stop);
+    lease(&mut order, 1, &[]);
     let (ours, theirs) = socket::pair().expect("a pair");
     let limit = json!({"soft": 1024, "hard": 4096});
     // Its guard said "go" and died before the launcher could bind itself to its life: another is its parent.

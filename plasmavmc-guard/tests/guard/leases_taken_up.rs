@@ -19,7 +19,7 @@ fn lease() -> Option<Lease> {
 /// One that beats and began without a lease.
 fn unleased(place: &GuardFixture) -> HeartbeatChild {
     let mut child = place.beating();
-    (child.order.lease, child.order.death_signal) = (None, None);
+    child.order.lease = None;
     child
 }
 

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use plasmavmc_guard::client::{Client, GuardEvents};
-use plasmavmc_guard::wire::{ChildExit, ChildInfo, ChildKey, ChildPhase, DeathSignal, GuardEvent, Lease, SpawnRequest};
+use plasmavmc_guard::wire::{ChildExit, ChildInfo, ChildKey, ChildPhase, GuardEvent, Lease, SpawnRequest};
 use plasmavmc_types::{AttemptId, Incarnation, VmId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -198,8 +198,7 @@ pub fn processes_naming(text: &str) -> Vec<Pid> {
     .collect()
 }
 
-fn lease(order: &mut SpawnRequest, incarnation: u64, claims: &[&Path]) {
-    order.death_signal = Some(DeathSignal::Stop);
+pub fn lease(order: &mut SpawnRequest, incarnation: u64, claims: &[&Path]) {
     order.lease = Some(Lease {
         incarnation: Incarnation::from_raw(incarnation),
         claims: claims.iter().map(|directory| directory.display().to_string()).collect(),

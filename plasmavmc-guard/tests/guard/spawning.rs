@@ -7,14 +7,13 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, symlink};
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{
-    Cgroup, ChildPhase, DeathSignal, ExitReason, GuardRefusal, LaunchStep, OutputTarget, SpawnRequest,
-};
+use plasmavmc_guard::wire::{Cgroup, ChildPhase, ExitReason, GuardRefusal, LaunchStep, OutputTarget, SpawnRequest};
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 
 use crate::cgroups::{TestCgroup, writable_cgroup};
-use crate::place::{GuardFixture, next_exit, processes_naming};
+use crate::leases::lease_for;
+use crate::place::{GuardFixture, lease, next_exit, processes_naming};
 
 /// Runs a script to its end; returns its exit reason and what it wrote.
 async fn run(place: &GuardFixture, mut order: SpawnRequest) -> (ExitReason, String) {
@@ -182,7 +181,8 @@ async fn an_unprivileged_child_is_stopped_when_its_guard_dies() {
         gid: 65534,
         groups: vec![],
     });
-    order.death_signal = Some(DeathSignal::Stop);
+    lease(&mut order, 1, &[]);
+    lease_for(&client, 60_000).await;
     fs::set_permissions(place.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("open to all");
     let held = client.spawn(order, &[]).await.expect("spawned");
     let proc = format!("/proc/{}", held.pid);

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::{ChildInfo, ChildKey, DeathSignal, GuardRefusal, Lease, OutputTarget, SpawnRequest};
+use plasmavmc_guard::wire::{ChildInfo, ChildKey, GuardRefusal, Lease, OutputTarget, SpawnRequest};
 use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
@@ -157,8 +157,6 @@ async fn prepare_and_spawn(
     order.owner = user;
     order.open_files = Some(MAX_OPEN_FILES);
     order.oom_score_adj = OOM_SCORE;
-    // A VM that may be started elsewhere must not run without a guard.
-    order.death_signal = plan.lease.is_some().then_some(DeathSignal::Stop);
     order.lease = plan.lease;
     order.cgroup = cgroups::for_vm(id, &record.spec);
     confine(&mut order, &record);
