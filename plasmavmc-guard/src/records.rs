@@ -44,11 +44,10 @@ pub struct ChildRecord {
     pub notes: Vec<String>,
     /// Absent while the child runs.
     pub exit: Option<ChildExit>,
-    /// Absent if the child is not leased, and in records of a release without leases.
+    /// Absent if the child is not leased.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseRecord>,
     /// The number of the last order that made a running child leased or not leased; 0 if there was none.
-    #[serde(default)]
     pub lease_order: u64,
 }
 

@@ -76,11 +76,8 @@ struct StoredHost {
     name: HostName,
     addresses: Vec<Address>,
     mode: HostMode,
-    #[serde(default)]
     cluster_address: Option<Address>,
-    #[serde(default)]
     witness: bool,
-    #[serde(default)]
     departure: Option<Departure>,
     #[serde(default, skip_serializing_if = "is_zero")]
     migrations: u8,
@@ -304,12 +301,9 @@ pub struct CpuCapabilities {
 pub struct HostInfo {
     pub pools: Vec<PoolName>,
     /// The `pools` whose volumes are the same on every host that has them, so that other hosts can open them.
-    #[serde(default)]
     pub shared_pools: Vec<PoolName>,
     /// The ids of the shared pools' directories, for hosts that may not have them mounted.
-    #[serde(default)]
     pub pool_ids: BTreeMap<PoolName, PoolId>,
-    #[serde(default)]
     pub pool_places: BTreeMap<PoolName, PoolInfo>,
     /// Bridges a VM may be plugged into.
     pub bridges: Vec<BridgeName>,
@@ -322,10 +316,8 @@ pub struct HostInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<PortReport>,
     /// Configured pools that are unavailable now: not mounted, or their storage does not respond.
-    #[serde(default)]
     pub absent_pools: Vec<PoolName>,
     /// The kernels and CD-ROM images that VMs name by path and that exist on this host.
-    #[serde(default)]
     pub files: Vec<PathBuf>,
     /// `kvm` or `tcg`, with the reason.
     pub accelerator: String,
@@ -420,7 +412,6 @@ pub struct HeartbeatFields {
     pub failover_ms: u64,
     pub capacity: HostCapacity,
     pub usage: Usage,
-    #[serde(default)]
     pub facts: HostInfo,
 }
 

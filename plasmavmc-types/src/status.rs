@@ -146,24 +146,18 @@ pub struct VmStatusFields {
     pub process: Option<QemuProcess>,
     /// The run state that QEMU reports, which may be more precise than `state`.
     pub qemu: Option<QemuRunState>,
-    #[serde(default)]
     pub agent: AgentHealth,
     pub last_exit: Option<QemuExit>,
-    #[serde(default)]
     pub conditions: Vec<Condition>,
     /// When QEMU crashed, oldest first, by the host's wall clock. The restart policy counts these.
-    #[serde(default)]
     pub crashes_at_ms: Vec<u64>,
     /// The generation of the record that this host has applied; 0: none yet.
-    #[serde(default)]
     pub generation: u64,
     /// When the VM entered this state, by the host's wall clock.
-    #[serde(default)]
     pub since_ms: u64,
     /// The volumes that were created for this VM, by any host. Each is created once: if it is absent later, it counts
     /// as missing and is never created again. The list is written before QEMU is started with the volumes, and emptied
     /// once the volumes of a deleted VM are removed.
-    #[serde(default)]
     pub volumes: BTreeSet<Volume>,
     /// The firmware state that the VM last ran with, on any host. Like a volume, it is never created again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -345,23 +339,6 @@ mod tests {
         check(&|f| f.guest.cloud_init_errors = long(), "guest.cloud_init_errors bytes");
         let full = claim().edit(|f| f.crashes_at_ms = vec![1; MAX_CRASHES]);
         assert!(full.is_ok());
-    }
-
-    #[test]
-    fn a_status_of_an_earlier_version_reads_without_the_later_fields() {
-        let mut json = serde_json::to_value(claim()).unwrap();
-        let fields = json.as_object_mut().unwrap();
-        for later in [
-            "agent",
-            "conditions",
-            "crashes_at_ms",
-            "generation",
-            "since_ms",
-            "volumes",
-        ] {
-            assert!(fields.remove(later).is_some(), "{later}");
-        }
-        assert_eq!(serde_json::from_value::<VmStatus>(json).unwrap(), claim());
     }
 
     #[test]

@@ -37,10 +37,8 @@ pub struct VmRecordFields {
     /// A tombstone: the VM was deleted, and the record stays until nothing of the VM can run.
     pub deleted: bool,
     /// For a tombstone: the volumes of the VM are kept.
-    #[serde(default)]
     pub keeps_disks: bool,
     /// By the wall clock of the host that received the call.
-    #[serde(default)]
     pub created_at_ms: u64,
     /// Raw volumes that the VM could write in earlier generations: see [`VmRecord::raw_volumes`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -20,7 +20,6 @@ pub struct MemberIdentity {
     /// The member that this one replaces when it becomes a voter.
     pub replaces: Option<MemberId>,
     /// The member was part of the membership once. If it is missing there now, it was removed.
-    #[serde(default)]
     pub founded: bool,
 }
 

@@ -45,12 +45,9 @@ struct Handover {
     stale: Vec<StaleRecord>,
     children: Vec<HandoverChild>,
     clients: Vec<HandoverClient>,
-    #[serde(default)]
     deadman: Deadman,
     /// The VMs for which a claims reader is running.
-    #[serde(default)]
     readers: Vec<VmId>,
-    #[serde(default)]
     sentinel: bool,
 }
 
@@ -59,7 +56,6 @@ struct HandoverChild {
     record: ChildRecord,
     state: HandoverState,
     kill_ordered: bool,
-    #[serde(default)]
     superseded: bool,
 }
 

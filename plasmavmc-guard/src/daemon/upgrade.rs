@@ -32,10 +32,9 @@ use crate::process::{self, SpawnedProcess};
 use crate::sys::{self, EXIT_EXEC_FAILED};
 use crate::wire::{GuardRefusal, GuardResponse};
 
-/// The version of the handover between two programs. It is 2 since leases exist, because a program without leases must
-/// not take over.
+/// The version of the handover between two programs.
 pub const HANDOVER_VERSION: u32 = 2;
-const MIN_HANDOVER_VERSION: u32 = 1;
+const MIN_HANDOVER_VERSION: u32 = 2;
 /// `plasmavmc-guard can-resume VERSION` exits with [`EXIT_CAN_RESUME`] if it understands that version.
 pub const CHECK_COMMAND: &str = "can-resume";
 /// Not 0, because a program that does not know this command may also exit with 0.
@@ -258,9 +257,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_older_programs_hand_over_is_understood_and_what_newer_ones_do_is_not() {
+    fn only_known_versions_of_the_handover_are_understood() {
         for (version, expected) in [
-            ("1", true),
+            ("1", false),
             ("2", true),
             ("0", false),
             ("3", false),

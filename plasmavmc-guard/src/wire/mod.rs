@@ -208,13 +208,10 @@ pub struct GuardStatus {
     /// Records that matched no process when the guard started, the latest last.
     pub stale: Vec<StaleRecord>,
     /// The latest lease; `None` if this guard has not received one yet.
-    #[serde(default)]
     pub lease: Option<LeaseStatus>,
     /// How many live children are leased.
-    #[serde(default)]
     pub leased: usize,
     /// How many of the leased children are frozen.
-    #[serde(default)]
     pub frozen: usize,
 }
 

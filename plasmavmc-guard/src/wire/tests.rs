@@ -61,23 +61,6 @@ fn version_1_is_written_like_this() {
     assert_eq!(String::from_utf8_lossy(&sent.expect("encodes")), expected);
 }
 
-/// A release without leases sends and expects these packets.
-#[test]
-fn packets_without_leases_are_as_they_were() {
-    let sent = encode(&order()).expect("encodes");
-    assert!(!String::from_utf8_lossy(&sent).contains("lease"));
-    assert_eq!(decode::<SpawnRequest>(&sent).expect("decodes"), order());
-    let held = r#"{"key":{"vm":"00000000-0000-0000-0000-000000000007","attempt":"00000000-0000-0000-0000-000000000008"},"pid":5,"start_ticks":6,"phase":"running","notes":[]}"#;
-    let read: ChildInfo = serde_json::from_str(held).expect("decodes");
-    assert_eq!(
-        (read.lease, serde_json::to_string(&read).expect("encodes")),
-        (None, held.to_owned())
-    );
-    let status = r#"{"pid":5,"version":"0","upgrades":0,"last_upgrade_problem":null,"children":0,"clients":1,"memory_not_locked":null,"not_realtime":null,"stale":[]}"#;
-    let read: GuardStatus = serde_json::from_str(status).expect("decodes");
-    assert_eq!((read.lease, read.leased, read.frozen), (None, 0, 0));
-}
-
 #[test]
 fn leases_are_written_like_this() {
     let written = serde_json::to_string(&GuardRequest::Lease {

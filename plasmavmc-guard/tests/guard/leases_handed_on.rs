@@ -64,7 +64,7 @@ async fn a_guards_death_stops_what_is_leased_and_the_next_one_keeps_it_so() {
 
 #[tokio::test]
 async fn the_record_tells_what_is_leased_and_what_is_frozen() {
-    let mut place = GuardFixture::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     lease_for(&client, 400).await;
@@ -77,14 +77,6 @@ async fn the_record_tells_what_is_leased_and_what_is_frozen() {
     assert_eq!(record()["lease"], expected(false));
     next_event(&mut events).await;
     assert_eq!(record()["lease"], expected(true));
-    // One that a release without leases wrote is of a child that the deadline does not concern.
-    place.kill_guard();
-    let mut old = record();
-    old.as_object_mut().expect("an object").remove("lease");
-    std::fs::write(&path, old.to_string()).expect("written");
-    place.start_guard(&[]);
-    let list = place.client().list_children().await.expect("a list");
-    assert_eq!((list.len(), list[0].lease), (1, None));
 }
 
 #[tokio::test]

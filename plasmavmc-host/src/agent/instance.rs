@@ -46,10 +46,8 @@ pub struct HostBoot {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostInstance {
     pub life: HostBoot,
-    #[serde(default)]
     pub past: Vec<HostBoot>,
     /// Instances of this host that the operator declared retired: nothing of them runs on any machine.
-    #[serde(default)]
     pub over: Vec<InstanceNonce>,
 }
 

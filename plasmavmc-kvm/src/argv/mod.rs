@@ -88,10 +88,8 @@ pub struct VmResources {
     /// The VM's own copy of the firmware's variables. It outlives the runtime directory.
     pub uefi_vars: Option<PathBuf>,
     /// The serial number of a machine with a seed disk for cloud-init, which is in the runtime directory.
-    #[serde(default)]
     pub seed: Option<String>,
     /// The descriptor that QEMU inherits for its TPM.
-    #[serde(default)]
     pub tpm: Option<i32>,
     /// Whether replicas of the disks can join and leave while the VM runs: see [`crate::replicas`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -102,10 +100,8 @@ pub struct VmResources {
     /// The host's kernel moves the frames of virtio cards, instead of QEMU's main loop.
     pub vhost_net: bool,
     /// For disks that do not choose.
-    #[serde(default)]
     pub default_aio: DiskAio,
     /// Whether virtio-blk disks share a thread of their own, instead of using QEMU's main loop.
-    #[serde(default)]
     pub iothread: bool,
     /// The volumes whose backing layer is still being restored. QEMU reads it through [`crate::file::RESTORE_SOCKET`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -133,7 +129,6 @@ pub struct IncomingLayout {
     /// The versioned machine type: the alias `q35` resolves differently in each version of QEMU.
     pub machine: String,
     /// See [`QemuCapabilities::cpu_model`].
-    #[serde(default)]
     pub cpu_model: Option<CpuModel>,
     /// After hotplug, the addresses differ from those that a fresh start assigns.
     pub slots: PciSlots,

@@ -34,7 +34,6 @@ struct ProbeFileContent {
     writer: Uuid,
     count: u64,
     /// The pool was proven to be shared.
-    #[serde(default)]
     is_proven: bool,
 }
 
