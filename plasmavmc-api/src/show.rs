@@ -171,7 +171,6 @@ const fn agent_health_name(agent: AgentHealth) -> &'static str {
         AgentHealth::NotAsked => "not_asked",
         AgentHealth::Responding => "responding",
         AgentHealth::NotResponding => "not_responding",
-        AgentHealth::NotInstalled => "not_installed",
     }
 }
 

@@ -85,7 +85,7 @@ pub use spec::{
     MacAddress, MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, PortRanges,
     ReadyCondition, RestartPolicy, SshKey, StaticIp, VmDefaults, VmSpec, VmSpecFields, Volume,
 };
-pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
+pub use state::{PauseCause, QemuRunState, VmState};
 pub use status::{
     AgentHealth, Condition, FirmwarePart, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields,
 };

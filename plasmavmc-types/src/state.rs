@@ -21,11 +21,8 @@
 //! guest still holds the locks of its disks.
 
 use std::fmt;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-
-use crate::ValidationError;
 
 /// The state of a VM as a client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -86,20 +83,6 @@ impl fmt::Display for VmState {
     }
 }
 
-/// The text is not the name of a VM state.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a VM state")]
-pub struct ParseVmStateError(String);
-
-impl FromStr for VmState {
-    type Err = ParseVmStateError;
-
-    fn from_str(text: &str) -> Result<Self, ParseVmStateError> {
-        let state = VmState::ALL.into_iter().find(|state| state.as_str() == text);
-        state.ok_or_else(|| ParseVmStateError(text.to_owned()))
-    }
-}
-
 /// Why QEMU has paused a guest that is not frozen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -149,15 +132,6 @@ impl PauseCause {
 impl fmt::Display for PauseCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
-    }
-}
-
-impl FromStr for PauseCause {
-    type Err = ValidationError;
-
-    fn from_str(text: &str) -> Result<Self, ValidationError> {
-        let cause = PauseCause::ALL.into_iter().find(|cause| cause.as_str() == text);
-        cause.ok_or_else(|| ValidationError::new("pause cause", format!("{text:?} is unknown")))
     }
 }
 
@@ -265,19 +239,15 @@ mod tests {
     #[test]
     fn states_have_one_word_everywhere() {
         for state in VmState::ALL {
-            assert_eq!(state.to_string().parse(), Ok(state));
             assert_eq!(serde_json::to_string(&state).unwrap(), format!("\"{state}\""));
         }
-        assert!("Running".parse::<VmState>().is_err());
     }
 
     #[test]
     fn causes_have_one_word_everywhere() {
         for cause in PauseCause::ALL {
-            assert_eq!(cause.to_string().parse(), Ok(cause));
             assert_eq!(serde_json::to_string(&cause).unwrap(), format!("\"{cause}\""));
         }
-        assert!("Asked".parse::<PauseCause>().is_err());
     }
 
     #[test]

@@ -114,7 +114,6 @@ pub enum AgentHealth {
     NotAsked,
     Responding,
     NotResponding,
-    NotInstalled,
 }
 
 /// Something besides its state that a person should know about a VM.

@@ -25,8 +25,6 @@ pub struct VisibleVm {
     pub host_name: String,
     /// How long ago the last heartbeat of that host arrived.
     pub heartbeat_age_ms: Option<u64>,
-    /// The state that the host reported last, however old, if it belongs to the current placement.
-    pub reported: Option<VmState>,
     pub agent: AgentHealth,
 }
 
@@ -38,7 +36,6 @@ impl VisibleVm {
             host: None,
             host_name: String::new(),
             heartbeat_age_ms: None,
-            reported: None,
             agent: AgentHealth::NotAsked,
         }
     }
@@ -115,7 +112,6 @@ pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Visib
         host: Some(host),
         host_name,
         heartbeat_age_ms: visible_host.heartbeat_age_ms,
-        reported: current.map(|status| status.state.vm_state()),
         agent: current.map_or(AgentHealth::NotAsked, |status| status.agent),
     }
 }

@@ -282,7 +282,7 @@ prop_compose! {
         (pid, start_time_ticks) in (1u32.., any::<u64>()),
         qemu in option::of("[a-z-]{1,16}"),
         agent in select(vec![
-            AgentHealth::NotAsked, AgentHealth::Responding, AgentHealth::NotResponding, AgentHealth::NotInstalled,
+            AgentHealth::NotAsked, AgentHealth::Responding, AgentHealth::NotResponding,
         ]),
         last_exit in option::of(prop_oneof![
             any::<i32>().prop_map(QemuExit::Code), any::<i32>().prop_map(QemuExit::Signal), Just(QemuExit::Unseen),

@@ -28,7 +28,6 @@ import { Snapshots } from './snapshots';
 const AGENT_STATES: Record<string, string> = {
   not_asked: 'no response yet',
   not_responding: 'not responding',
-  not_installed: 'not installed',
 };
 
 export function VmView() {
