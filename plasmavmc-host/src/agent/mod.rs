@@ -126,8 +126,6 @@ pub struct AgentConfig {
     pub backup_percent: Option<NonZeroU32>,
     pub scrub_days: Option<u32>,
     pub capacity: OvercommitPolicy,
-    /// Number of QEMUs that may start at the same time; 0 means two per processor.
-    pub max_concurrent_starts: usize,
 }
 
 impl AgentConfig {
@@ -149,15 +147,6 @@ impl AgentConfig {
             backup_percent: None,
             scrub_days: None,
             capacity: OvercommitPolicy::default(),
-            max_concurrent_starts: 0,
-        }
-    }
-
-    fn start_concurrency(&self) -> usize {
-        let cpus = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        match self.max_concurrent_starts {
-            0 => cpus().saturating_mul(2).max(2),
-            launches => launches,
         }
     }
 }

@@ -20,8 +20,6 @@ use super::task::ExpectedReply;
 pub struct GuestExec {
     pub path: String,
     pub args: Vec<String>,
-    /// `NAME=value`; the agent's own environment if empty.
-    pub env: Vec<String>,
     pub input: Vec<u8>,
     /// How much of each of the two outputs is kept. The agent has its own limit of 16 MB.
     pub output_limit_bytes: usize,
@@ -85,7 +83,6 @@ impl GuestExec {
         Self {
             path: path.into(),
             args: Vec::new(),
-            env: Vec::new(),
             input: Vec::new(),
             output_limit_bytes: 1024 * 1024,
         }
@@ -104,9 +101,6 @@ impl QgaClient {
     pub async fn exec(&self, exec: &GuestExec, timeout: Duration) -> Result<ExecOutcome, QgaError> {
         let deadline = Instant::now() + timeout;
         let mut arguments = json!({ "path": exec.path, "arg": exec.args, "capture-output": true });
-        if !exec.env.is_empty() {
-            arguments["env"] = json!(exec.env);
-        }
         if !exec.input.is_empty() {
             arguments["input-data"] = json!(STANDARD.encode(&exec.input));
         }

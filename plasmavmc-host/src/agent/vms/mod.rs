@@ -116,7 +116,8 @@ pub struct VmManager {
 impl VmManager {
     pub fn new(deps: VmManagerDeps) -> (Self, mpsc::Receiver<HostEvent>) {
         let (events, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let launches = deps.provisioner.config.start_concurrency();
+        // Two QEMUs per processor may start at the same time.
+        let launches = 2 * std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let (cancel, tasks) = (deps.stop.child_token(), TaskTracker::new());
         let (pools, pool_space) = watch::channel(PoolSpaceMap::new());
         tasks.spawn(task::boxed(watch_pools(

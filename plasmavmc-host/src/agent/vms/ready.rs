@@ -180,7 +180,6 @@ impl ReadinessProbe {
                 let program = GuestExec {
                     path: "/bin/sh".to_owned(),
                     args: vec!["-c".to_owned(), script.clone()],
-                    env: Vec::new(),
                     input: Vec::new(),
                     output_limit_bytes: 0,
                 };

@@ -40,7 +40,6 @@ pub async fn exec(
     let program = GuestExec {
         path: request.program,
         args: request.arguments,
-        env: Vec::new(),
         input: request.input,
         output_limit_bytes: MAX_OUTPUT_BYTES,
     };
