@@ -112,12 +112,10 @@ fn unwritable_reason(member: &Member, metrics: &openraft::RaftMetrics<MemberId, 
 
 fn member_status(node: &Node, member: &Member) -> proto::StatusResponse {
     let boundary = member.state().last_entry_boundary();
-    let compacted_revision = member.state().oldest_revision();
     let members = members_to_proto(&member.membership());
     let (leader_id, leader_address) = member.leader().unwrap_or_default();
     let metrics = member.raft().metrics();
     let metrics = metrics.borrow();
-    let index = |id: Option<crate::types::LogId>| id.map_or(0, |id| id.index);
     proto::StatusResponse {
         cluster_id: member.cluster_id().to_owned(),
         member: Some(
@@ -135,25 +133,14 @@ fn member_status(node: &Node, member: &Member) -> proto::StatusResponse {
         leader_id,
         leader_address,
         term: metrics.current_term,
-        last_log_index: metrics.last_log_index.unwrap_or(0),
-        committed_index: index(boundary.applied),
-        applied_index: index(boundary.applied),
-        snapshot_index: index(metrics.snapshot),
-        purged_index: index(metrics.purged),
+        applied_index: boundary.applied.map_or(0, |id| id.index),
         revision: boundary.revision,
-        compacted_revision,
         feature_level: boundary.settings.feature_level,
         state: state_name(metrics.state).to_owned(),
         members,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         problem: unwritable_reason(member, &metrics),
         repaired: member.repair_reason().unwrap_or_default().to_owned(),
-        matched_index: metrics
-            .replication
-            .iter()
-            .flatten()
-            .map(|(id, matched)| (*id, index(*matched)))
-            .collect(),
         keys: boundary.keys,
         state_digest: boundary.digest.to_bytes(),
         known_feature_level: FEATURE_LEVEL,
