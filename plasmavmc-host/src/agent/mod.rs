@@ -115,8 +115,6 @@ pub struct AgentConfig {
     pub image_catalogue: Option<PathBuf>,
     /// The plasmavmc-agent that guests get.
     pub guest_agent: Option<PathBuf>,
-    /// Searched in `PATH` if absent.
-    pub qemu_img: Option<PathBuf>,
     /// The address on which this host receives replication traffic, if not its cluster address.
     pub storage_address: Option<IpAddr>,
     pub replica_ports: RangeInclusive<u16>,
@@ -140,7 +138,6 @@ impl AgentConfig {
             image_catalogue: None,
             guest_agent: None,
             accelerator: accel::AccelSetting::default(),
-            qemu_img: None,
             storage_address: None,
             replica_ports: REPLICA_PORTS,
             resync_mb: None,
@@ -347,7 +344,7 @@ async fn open_provisioner(
         cache: cache.clone(),
         pools: Arc::clone(&pools),
         storage: storage.clone(),
-        qemu_img: config.qemu_img.clone().unwrap_or_else(|| "qemu-img".into()),
+        qemu_img: "qemu-img".into(),
         catalogue,
         scrub_days: config.scrub_days,
         tls: Arc::clone(&deps.tls),

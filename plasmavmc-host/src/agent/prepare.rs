@@ -308,7 +308,7 @@ impl Provisioner {
         cache: Cache,
         deps: ProvisionerDeps,
     ) -> Result<Self, PreflightError> {
-        let qemu_img = QemuImg::find(config.qemu_img.as_deref()).await?;
+        let qemu_img = QemuImg::find(None).await?;
         let disks = DiskContext {
             host: claimant.host,
             store: deps.images.store.clone(),
