@@ -200,6 +200,9 @@ impl Owner {
             due,
             ..Scrub::default()
         });
+        if input.peers().is_empty() {
+            state.found.damaged_bytes += std::mem::take(&mut scrub.obsolete_bytes);
+        }
         if let Some(failure) = cannot_inspect {
             scrub.fail(failure);
             self.round.is_scrub_over = true;
@@ -224,7 +227,7 @@ impl Owner {
                 clusters,
                 obsolete,
                 has_asked_all,
-            } => (clusters, obsolete, has_asked_all),
+            } => (clusters, if has_asked_all { obsolete } else { 0 }, has_asked_all),
             Outcome::Failed(_) => {
                 state.has_repair_failed = true;
                 (0, 0, true)
