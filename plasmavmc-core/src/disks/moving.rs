@@ -191,7 +191,11 @@ impl Moving {
             fields.volumes = volumes.into_iter().collect();
         });
         let status = status.map_err(|invalid| disks.cannot_move(invalid))?;
-        let next = disks.record.value.with_spec(disks.moved_spec(record, self.voters)?);
+        let moved = disks.moved_spec(record, self.voters)?;
+        if moved.has_firmware_state() != self.moved.has_firmware_state() {
+            return Err(disks.cannot_move("its firmware or its TPM was changed during the move. Try again"));
+        }
+        let next = disks.record.value.with_spec(moved);
         let write = disks.edit_restore_points(|points| {
             let snapshots = points.snapshots.iter_mut();
             snapshots.flat_map(|snapshot| &mut snapshot.volumes).for_each(rename);

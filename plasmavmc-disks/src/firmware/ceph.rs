@@ -179,7 +179,13 @@ impl CephFirmware<'_> {
                 .await?;
         }
         self.files
-            .run_io(|files| write_state(files.live_paths(), state))
+            // Not where the old files are: a move of the disks may be about to clear that pool.
+            .run_io(|files| {
+                write_state(
+                    FirmwareFiles::in_directories(files.vm, &files.pools[0], &[]).live_paths(),
+                    state,
+                )
+            })
             .await?;
         self.save().await
     }

@@ -33,6 +33,8 @@ pub struct StagedDisks {
     disks: DiskManager,
     vm: VmId,
     spec: VmSpec,
+    /// Those of the staged disks.
+    pools: BTreeSet<PoolName>,
     tag: String,
     writers: BTreeMap<String, DiskWriter>,
     unchecked_bytes: usize,
@@ -66,17 +68,18 @@ impl DiskManager {
         data_bytes: u64,
         is_live: bool,
     ) -> Result<StagedDisks, DisksError> {
-        let (place, pools) = (self.vm_paths(vm, spec).await?, spec.own_pools());
+        let place = self.vm_paths(vm, spec).await?;
+        let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_selected(disk)).collect();
+        let pools = BTreeSet::from_iter(disks.iter().filter_map(|disk| Some(disk.own_volume()?.pool)));
         // It is not known how the data is spread over several pools.
         self.check_space(&pools, if pools.len() == 1 { data_bytes } else { 0 })
             .await?;
         self.context.fetch_images(spec).await?;
-        let known = std::sync::Arc::clone(&self.context.pools);
-        let ensure_ids = move || pools.iter().try_for_each(|pool| known.ensure_id(pool));
+        let (known, all) = (std::sync::Arc::clone(&self.context.pools), spec.own_pools());
+        let ensure_ids = move || all.iter().try_for_each(|pool| known.ensure_id(pool));
         blocking_io(move || ensure_ids().map_err(io::Error::other)).await?;
         let is_new = self.with_view(|view| !view.vms.contains_key(&vm));
         let (tag, mut writers) = (snapshots::tag(job), BTreeMap::new());
-        let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_selected(disk)).collect();
         for disk in disks {
             let (volume, driver) = (place.volume(disk)?, self.driver(disk)?);
             if is_new && driver.exists(&volume).await? {
@@ -98,6 +101,7 @@ impl DiskManager {
             disks: self.clone(),
             vm,
             spec: spec.clone(),
+            pools,
             tag,
             writers,
             unchecked_bytes: 0,
@@ -263,7 +267,7 @@ impl StagedDisks {
         self.unchecked_bytes += data.len();
         if self.unchecked_bytes >= SPACE_CHECK_BYTES {
             self.unchecked_bytes = 0;
-            self.disks.check_space(&self.spec.own_pools(), 0).await?;
+            self.disks.check_space(&self.pools, 0).await?;
         }
         let Some(writer) = self.writers.get_mut(disk) else {
             return Err(DisksError::NoDisk(disk.to_owned()));

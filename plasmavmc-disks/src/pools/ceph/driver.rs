@@ -342,7 +342,8 @@ impl PoolDriver for CephDriver {
             }
             self.ceph.rename(&FileKind::Next.name(&volume, tag), &volume).await?;
         }
-        Ok(())
+        // The state of a TPM or of UEFI that is switched off is not stored in Ceph.
+        self.files.replace(vm, tag).await
     }
 
     async fn list_staged(&self) -> Result<Vec<(PathBuf, String)>> {

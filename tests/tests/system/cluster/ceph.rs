@@ -84,4 +84,9 @@ mod slow {
     fn disks_move_into_ceph_and_out_of_it() {
         run_case(3, "moves");
     }
+
+    #[test]
+    fn firmware_state_moves_into_ceph_and_out_of_it() {
+        run_case(1, "firmware_moves");
+    }
 }

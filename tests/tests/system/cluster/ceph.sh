@@ -149,6 +149,22 @@ moves() {
     refuses '' sh -c 'plasmavmc volume list | grep ^default'
 }
 
+firmware_moves() {
+    add_ceph_pool fast
+    plasmavmc vm create db --vcpus 1 --memory 128M --agent none --tpm --disk name=root,size=16M --disk name=data,size=16M
+    state() { find $POOL/../.. -path '*/tpm.*.state/tpm2-00.permall' -exec md5sum {} + | cut -c1-32; }
+    plasmavmc vm stop db --force; plasmavmc vm update db --set tpm=false
+    local sum=$(state) firmware; [[ $sum ]]
+    # A TPM that is switched off keeps its state, also if the other disk stays in the old pool.
+    for firmware in bios uefi; do
+        plasmavmc vm update db --set firmware=$firmware; plasmavmc vm start db; plasmavmc vm stop db --force
+        plasmavmc vm move-disk db fast --disk root; plasmavmc vm start db; plasmavmc vm stop db --force
+        [[ $(state) == $sum ]]
+        plasmavmc vm move-disk db default; [[ $(state) == $sum ]]
+    done
+    plasmavmc vm start db
+}
+
 lost_access() {
     add_ceph_pool fast; create db --disk pool=fast,size=16M; put word
     local boot=$(guest db 'micro boot-id')
