@@ -165,7 +165,11 @@ impl DiskManager {
     }
 
     /// Fails if a sealed layer of this disk or snapshot is damaged. The operation that reads it keeps merges away.
-    pub async fn verify_source(&self, source: &SourceDisk) -> Result<(), DisksError> {
+    pub async fn verify_source(
+        &self,
+        source: &SourceDisk,
+        on_progress: &(dyn Fn(usize) + Sync),
+    ) -> Result<(), DisksError> {
         let (vm, disk) = (source.vm, &source.disk);
         let paths = self.vm_paths(vm, &self.created_spec(vm)?).await?;
         if !paths.has_layers(disk) {
@@ -179,7 +183,7 @@ impl DiskManager {
         let mut tags = Vec::from_iter(tree.chain(newest).into_iter().map(str::to_owned));
         tags.retain(|tag| tag != ACTIVE);
         let sealed = SealedLayers::new(self, vm, &paths, disk).await?;
-        match sealed.match_checksums(tags, &|_| ()).await {
+        match sealed.match_checksums(tags, on_progress).await {
             Ok(true) => return Ok(()),
             Err(error) if !error.is_caused_by_files() => return Err(error),
             _ => {}

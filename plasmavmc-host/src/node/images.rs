@@ -137,9 +137,14 @@ async fn start_pull(
                 PullSource::Disk { original, .. } => local.disks.clone().zip(Some(original.clone())),
                 _ => None,
             };
+            let reporter = running.reporter.clone();
             let verify = plasmavmc_store::task::boxed(async move {
+                let on_progress = |bytes| reporter.add_done_bytes(bytes);
                 match source {
-                    Some((disks, source)) => disks.verify_source(&source).await.map_err(OperationError::from),
+                    Some((disks, source)) => disks
+                        .verify_source(&source, &on_progress)
+                        .await
+                        .map_err(OperationError::from),
                     None => Ok(()),
                 }
             });
