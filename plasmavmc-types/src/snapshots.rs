@@ -102,6 +102,9 @@ pub struct ScrubReport {
     pub damaged_bytes: u64,
     /// The disks in which it has found damaged data, also if that is repaired.
     pub disks: BTreeSet<ShortName>,
+    /// For each disk, the offsets between which damage is left.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub damaged_ranges: BTreeMap<ShortName, (u64, u64)>,
     /// Other replicas have other data here, and nothing shows which is right.
     pub differing_bytes: u64,
     /// Another scrub is due: a read has met damage since, or no replica could be asked for a repair.

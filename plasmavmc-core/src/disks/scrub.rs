@@ -234,11 +234,25 @@ impl Owner {
             }
             _ => return,
         };
-        let damaged = state.repair.take().map_or(0, |(_, damaged)| damaged.len() as u64);
+        let Some((layer, damaged)) = state.repair.take() else {
+            return;
+        };
         state.found.repaired_bytes += clusters * CLUSTER_BYTES;
         // A scrub that begins later finds the others again.
         if let Some(scrub) = &mut state.current {
-            let left = damaged.saturating_sub(clusters + obsolete);
+            let left = (damaged.len() as u64).saturating_sub(clusters + obsolete);
+            for start in damaged
+                .keys()
+                .filter(|_| left > 0)
+                .map(|cluster| cluster * CLUSTER_BYTES)
+            {
+                let range = state
+                    .found
+                    .damaged_ranges
+                    .entry(layer.disk.clone())
+                    .or_insert((start, start));
+                *range = (range.0.min(start), range.1.max(start + CLUSTER_BYTES));
+            }
             scrub.obsolete_bytes += obsolete * CLUSTER_BYTES;
             state.found.damaged_bytes += left * CLUSTER_BYTES;
             state.found.is_outdated |= left > 0 && !has_asked_all;

@@ -276,7 +276,7 @@ fn a_vm_without_a_replica_is_sealed_and_scrubbed_monthly_and_its_damage_is_told(
     let told = format!("{:?}", snapshots::problems(&cluster.view));
     for part in [
         "disk root in pool default",
-        "64 KiB damaged and not repaired",
+        "64 KiB damaged and not repaired, from 192 to 256 KiB of disk root",
         "has no backup",
     ] {
         assert!(told.contains(part), "{told}");

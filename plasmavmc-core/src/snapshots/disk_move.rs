@@ -173,7 +173,10 @@ impl VmDisks<'_> {
         } else if self.vm.disk_copy().is_some() {
             "it is being migrated".to_owned()
         } else if set.is_some_and(|set| set.is_damaged(self.host)) {
-            "a scrub has found damage in them. Scrub the VM again, or migrate it to its intact replica".to_owned()
+            format!(
+                "a scrub has found damage in them. {}",
+                super::scrub::remedy(self.view, self.id())
+            )
         } else if let Some(host) = replica_hosts.find(|host| self.view.open_session_epoch(**host).is_none()) {
             format!(
                 "host {} has a replica and is offline. Start that host, or remove it from the cluster",

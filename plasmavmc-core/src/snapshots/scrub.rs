@@ -247,6 +247,8 @@ fn describe(report: &ScrubReport) -> String {
     }
     if report.damaged_bytes > 0 {
         parts.push(format!("{} KiB damaged and not repaired", report.damaged_bytes >> 10));
+        let ranges = report.damaged_ranges.iter();
+        parts.extend(ranges.map(|(disk, (from, to))| format!("from {} to {} KiB of disk {disk}", from >> 10, to >> 10)));
     }
     if report.differing_bytes > 0 {
         let size_kb = report.differing_bytes >> 10;
@@ -262,7 +264,7 @@ fn describe(report: &ScrubReport) -> String {
 }
 
 /// What happens to a VM with damage that is not repaired, or what a person can do.
-fn remedy(view: &ClusterView, vm: VmId) -> String {
+pub(super) fn remedy(view: &ClusterView, vm: VmId) -> String {
     let set = ReplicaSet::for_vm(view, vm);
     let is_intact = |host: HostId| set.is_some_and(|set| set.is_member(host) && !set.is_damaged(host));
     if hosts_with_disks(view, vm).into_iter().any(is_intact) {
@@ -270,7 +272,7 @@ fn remedy(view: &ClusterView, vm: VmId) -> String {
                 not, stop it, and check that its placement rules and the free memory allow that host"
             .to_owned();
     }
-    format!("No intact copy of that data is in sync. {}", backup_remedy(view, vm))
+    format!("No intact copy of that data is in sync, and snapshots may share the damage. {}", backup_remedy(view, vm))
 }
 
 /// A backup verifies what it reads, so the last one that has succeeded is good.
@@ -280,7 +282,7 @@ pub fn backup_remedy(view: &ClusterView, vm: VmId) -> String {
     match backups.max_by_key(|(last, _)| last.created_at_ms) {
         Some((last, target)) => format!(
             "The last good backup is {} in target {target}: restore it, or only \
-             the files that the guest cannot read",
+             the files that the guest finds damaged",
             last.id.get(..8).unwrap_or(&last.id)
         ),
         None => "The VM has no backup. Save what its guest can still read".to_owned(),

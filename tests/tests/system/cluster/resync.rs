@@ -136,7 +136,7 @@ mod slow {
             let steps = r#"
                 # The L1 table is the fourth cluster.
                 dd if=/dev/zero of=$(ls -S ${POOLS[1]}/*layer-* | head -1) bs=512 seek=384 count=1 conv=notrunc,fsync
-                refuses 'h1: .* damaged and not repaired; h2: .* no damage.*rebuilt' scrub
+                refuses 'h1: .* damaged and not repaired.*; h2: .* no damage.*rebuilt' scrub
                 on h2; protected; soon says 'no damage.*no damage' scrub; soon io 1 'read -P 1 0 1M' -rU
 
                 rm $(ls -S ${POOLS[2]}/*layer-* | head -1); refuses 'h2: .*No such file' scrub
@@ -164,7 +164,7 @@ mod slow {
                 damage 1 3; refuses 'damaged at 3072 KiB on host h1.*last good backup' plasmavmc vm export db out
                 refuses 'is damaged on host h1' plasmavmc vm clone db copy --snapshot one --stopped
                 plasmavmc vm update db --replicas 2; soon identical; soon says 'db on host h2.* 64 KiB damaged' plasmavmc cluster status
-                soon refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*last good backup' scrub"#;
+                soon refuses 'h1: .* 64 KiB damaged.* from 3072 to 3136 KiB of disk.*h2: .* 64 KiB damaged.*last good backup' scrub"#;
             script(cluster, 0, &format!("{DAMAGE}{steps}")).await
         });
     }
