@@ -412,6 +412,7 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
     let (kind, joint) = match decision.kind.as_str() {
         crate::firmware::DECISION_KIND => ("vm.firmware", ":"),
         crate::values::GIVE_UP_DECISION_KIND => ("vm.unstarted", ":"),
+        crate::values::REPAIR_DECISION_KIND => ("vm.repaired", ":"),
         crate::values::WAIT_DECISION_KIND => ("vm.waits", " cannot start yet:"),
         _ => return None,
     };

@@ -20,6 +20,8 @@ pub const WAIT_DECISION_KIND: &str = "wait";
 pub(crate) const LEFTOVER_DECISION_KIND: &str = "leftover";
 /// The kind of the decision that a VM is not started again after a revert or a restore.
 pub(crate) const GIVE_UP_DECISION_KIND: &str = "give-up";
+/// The kind of the decision that a scrub has repaired damage.
+pub(crate) const REPAIR_DECISION_KIND: &str = "repair";
 
 /// The id of a value that exists once in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{DiskFormat, DiskTask, HostId, OperationId, Reason, ScrubReport, ShortName, VmId, VmSpec};
+use plasmavmc_types::{
+    Decision, DiskFormat, DiskTask, HostId, OperationId, Reason, ScrubReport, ShortName, VmId, VmSpec,
+};
 
 use super::{disk_jobs, edit_restore_points};
 use crate::problem::{BySubject, Problem};
 use crate::replicas::{ReplicaSet, damage};
 use crate::transaction::Transaction;
+use crate::values::REPAIR_DECISION_KIND;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
 
@@ -101,10 +104,26 @@ pub fn record(
     report: &ScrubReport,
     is_finished: bool,
 ) -> Option<Transaction> {
-    edit_restore_points(view, vm, |points| {
+    let write = edit_restore_points(view, vm, |points| {
         points.scrub_progress.insert(host, report.checked_bytes);
         points.scrubs.extend(is_finished.then(|| (host, report.clone())));
-    })
+    })?;
+    if !is_finished || report.repaired_bytes == 0 {
+        return Some(write);
+    }
+    // The next clean scrub replaces the report, but the events still show which drive keeps rotting.
+    let (name, disks) = (view.host_name(host), damage::describe_disks(view, vm, report));
+    let text = format!(
+        "{} KiB were damaged on host {name} ({disks}), and are repaired",
+        report.repaired_bytes >> 10
+    );
+    Some(write.with_decision(Decision::new(
+        report.finished_at_ms,
+        REPAIR_DECISION_KIND,
+        Some(vm),
+        Some(host),
+        text,
+    )))
 }
 
 /// Records that a read has met damage on this host, which makes a scrub due. `None`: that is known.
@@ -248,7 +267,8 @@ fn describe(report: &ScrubReport) -> String {
     if report.damaged_bytes > 0 {
         parts.push(format!("{} KiB damaged and not repaired", report.damaged_bytes >> 10));
         let ranges = report.damaged_ranges.iter();
-        parts.extend(ranges.map(|(disk, (from, to))| format!("from {} to {} KiB of disk {disk}", from >> 10, to >> 10)));
+        parts
+            .extend(ranges.map(|(disk, (from, to))| format!("from {} to {} KiB of disk {disk}", from >> 10, to >> 10)));
     }
     if report.differing_bytes > 0 {
         let size_kb = report.differing_bytes >> 10;
@@ -272,7 +292,10 @@ pub(super) fn remedy(view: &ClusterView, vm: VmId) -> String {
                 not, stop it, and check that its placement rules and the free memory allow that host"
             .to_owned();
     }
-    format!("No intact copy of that data is in sync, and snapshots may share the damage. {}", backup_remedy(view, vm))
+    format!(
+        "No intact copy of that data is in sync, and snapshots may share the damage. {}",
+        backup_remedy(view, vm)
+    )
 }
 
 /// A backup verifies what it reads, so the last one that has succeeded is good.

@@ -156,6 +156,7 @@ mod slow {
                 }
                 damage 1 2; plasmavmc backup create db; is_restored
                 soon says 'db on host h1.* 64 KiB repaired' plasmavmc cluster status; soon identical
+                says '64 KiB were damaged on host h1' plasmavmc events
                 golden() { plasmavmc image create golden --vm db --snapshot one; }
                 damage 1 2; refuses 'is damaged on host h1' golden; soon identical; golden
 
