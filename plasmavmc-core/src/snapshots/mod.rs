@@ -390,18 +390,22 @@ impl<'a> VmDisks<'a> {
             DiskTask::Revert { snapshot } if it.id == job => Some(snapshot),
             _ => None,
         });
+        let is_restore =
+            disk_jobs(self.view, self.id()).any(|(it, work)| it.id == job && matches!(work, DiskTask::Restore { .. }));
+        let is_undo = reverted_to.is_some_and(|name| name.as_str() == ReplacedDisks::SNAPSHOT_NAME);
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
             // These reports are about the old files.
             points.scrubs.retain(|_, report| !report.is_unreadable);
-            points
-                .scrubs
-                .values_mut()
-                .for_each(|it| it.is_outdated |= it.has_damage());
+            for report in points.scrubs.values_mut() {
+                report.is_outdated |= report.has_damage() || is_undo;
+                // The scrub that is now due finds it again in a disk that the backup lacks.
+                if is_restore {
+                    report.damaged_bytes = 0;
+                }
+            }
             note_rollback(points, self.record.value.spec(), job);
             // The last whole disks are worth more than those of an unfinished live restore.
-            let is_restore = disk_jobs(self.view, self.id())
-                .any(|(it, work)| it.id == job && matches!(work, DiskTask::Restore { .. }));
             if is_restore && points.live_restore.is_some() && points.replaced.is_some() {
                 points.live_restore = live;
                 return;

@@ -105,12 +105,15 @@ pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>)
     })?;
     let live = stage_backup(job, (source, &saved), (vm, &spec), false).await?;
     let note = live.as_ref().map(|_| COPY_NOTE.to_owned());
+    let has_snapshots = job.with_view(|view| !plasmavmc_core::snapshots::restore_points(view, vm).snapshots.is_empty());
+    let snapshots =
+        has_snapshots.then(|| "the VM's snapshots belong to the old disks, and are deleted with them".to_owned());
     let started = replace_disks(job, vm, live).await?;
     let newer = spec
         .writable_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
     let newer = newer.map(|disk| format!("disk {} is not in the backup and was left unchanged", disk.name));
-    Ok(with_notes(&started, newer.chain(note)))
+    Ok(with_notes(&started, snapshots.into_iter().chain(newer).chain(note)))
 }
 
 /// Stores a new VM whose disks the job has prepared on this host, for the record `staged`. The `record` is made anew,

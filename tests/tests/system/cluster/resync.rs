@@ -165,7 +165,9 @@ mod slow {
                 damage 1 3; refuses 'damaged at 3072 KiB on host h1.*last good backup' plasmavmc vm export db out
                 refuses 'is damaged on host h1' plasmavmc vm clone db copy --snapshot one --stopped
                 plasmavmc vm update db --replicas 2; soon identical; soon says 'db on host h2.* 64 KiB damaged' plasmavmc cluster status
-                soon refuses 'h1: .* 64 KiB damaged.* from 3072 to 3136 KiB of disk.*h2: .* 64 KiB damaged.*last good backup' scrub"#;
+                soon refuses 'h1: .* 64 KiB damaged.* from 3072 to 3136 KiB of disk.*h2: .* 64 KiB damaged.*last good backup' scrub
+                says 'snapshots belong to the old disks' plasmavmc backup restore db --yes
+                [[ $(plasmavmc cluster status) != *'last good backup'* ]]; protected"#;
             script(cluster, 0, &format!("{DAMAGE}{steps}")).await
         });
     }
