@@ -253,11 +253,12 @@ impl<'a> DiskMover<'a> {
             let paths = VmPaths(self.paths.0.with_image_files(&source.location, &volume, &[]));
             let sealed = SealedLayers::new(self.disks, self.vm, &paths, source).await?;
             if !sealed.are_intact(self.on_progress).await? {
-                let why = format!(
-                    "disk {} or its copy is damaged. Scrub the VM, and try again",
-                    source.name
-                );
-                return Err(DisksError::Unmovable(why));
+                self.disks.request_scrub(self.vm).await?;
+                return Err(DisksError::Damaged(format!(
+                    "disk {} or its copy is damaged on host {}. Scrub the VM, and try again",
+                    source.name,
+                    self.disks.with_view(|view| view.host_name(self.disks.host))
+                )));
             }
         }
         Ok(())

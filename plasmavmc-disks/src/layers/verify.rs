@@ -159,7 +159,7 @@ impl Verifier {
 }
 
 impl DiskManager {
-    async fn request_scrub(&self, vm: VmId) -> Result<(), DisksError> {
+    pub(super) async fn request_scrub(&self, vm: VmId) -> Result<(), DisksError> {
         self.commit_change(|view| Ok(scrub::note_damage(view, vm, self.host)))
             .await
     }

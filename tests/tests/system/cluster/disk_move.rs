@@ -103,7 +103,7 @@ mod slow {
             plasmavmc vm snapshot create guest s; plasmavmc vm scrub guest
             # The move must not give up the replica from which this is repaired.
             layer=$(grep -l base $POOL/*.layer-*); printf x | dd of=$layer bs=1 seek=$(grep -abom1 base $layer | cut -d: -f1) conv=notrunc
-            refuses 'is damaged' plasmavmc vm move-disk guest spare; soon says repaired plasmavmc vm scrub guest
+            refuses 'is damaged' plasmavmc vm move-disk guest spare; soon says repaired plasmavmc events
             plasmavmc vm move-disk guest spare; protected
             # A QEMU that was started in a shared pool cannot get a replica.
             plasmavmc vm stop guest --force; plasmavmc vm move-disk guest shared; plasmavmc vm start guest
