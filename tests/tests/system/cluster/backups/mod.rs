@@ -178,7 +178,7 @@ mod slow {
         plasmavmc backup target add nas $LAB/nas >key
         soon guest web 'test -b /dev/vda && dd if=/dev/urandom of=/dev/vda bs=1M count=32 conv=fsync 2>/dev/null'
         job=$(plasmavmc backup create web --no-wait); until [[ $(ls nas/locks 2>/dev/null) ]]; do :; done
-        worker=$(pgrep -P $(pgrep -f "^$SERVER .*${POOL%/pools/*} ") -f plasmavmc-backup); kill -STOP $worker
+        worker=$(pgrep -P $(pgrep -of "^$SERVER .*${POOL%/pools/*} ") -f plasmavmc-backup); kill -STOP $worker
         refuses 'already locked' restic --no-cache prune; kill -CONT $worker; plasmavmc op wait $job; [[ -z $(ls nas/locks) ]]
 
         restic --no-cache check --read-data >/dev/null & restic=$!
