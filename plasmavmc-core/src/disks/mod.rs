@@ -217,6 +217,8 @@ pub struct Merge {
     pub lower: String,
     pub step: MergeStep,
     pub urgency: Urgency,
+    /// The first step verifies the clusters that are about to be overwritten. Damage fails it, and makes a scrub due.
+    pub checks_lower: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -58,12 +58,16 @@ fn last_repair_ms(input: &OwnerInput<'_>) -> Option<u64> {
 }
 
 /// A write beside damaged data copies the damage up. With no replica to compare with, only the cluster below shows
-/// that, and a merge overwrites it. So a scrub that is due goes first, unless it has told of damage already.
+/// that, and a merge overwrites it. That no longer matters once a scrub has told of damage.
+fn may_hide_damage(input: &OwnerInput<'_>) -> bool {
+    let last = scrub::last_report(input.view, input.vm, input.host);
+    input.peers().is_empty() && !last.is_some_and(ScrubReport::has_failed)
+}
+
 fn waits_for_scrub(input: &OwnerInput<'_>) -> bool {
     let OwnerInput { view, vm, host, .. } = *input;
-    input.peers().is_empty()
-        && (scrub::has_operation(view, vm) || scrub::is_scheduled(view, vm, host, input.scrub_days, input.now_ms))
-        && !scrub::last_report(view, vm, host).is_some_and(ScrubReport::has_damage)
+    let is_due = || scrub::due_scrub(view, vm, host, input.scrub_days, input.now_ms).is_some();
+    may_hide_damage(input) && (scrub::has_operation(view, vm) || is_due())
 }
 
 fn urgency(input: &OwnerInput<'_>, bytes: u64) -> Urgency {
@@ -188,13 +192,19 @@ impl Owner {
             let active = disk.layers.get(ACTIVE)?;
             let can_wait =
                 layers < seals::LONG_CHAIN_LAYERS && !space::is_seal_urgent(active.used_bytes, disk.headroom_bytes);
-            next_compaction(input, disk, &kept).filter(|step| match step {
-                Action::Merge(merge) if can_wait && merge.urgency != Urgency::Urgent => {
-                    !waits_for_scrub(input) && !self.scrub.would_skip(files, merge)
+            match next_compaction(input, disk, &kept)? {
+                Action::Merge(mut merge) if can_wait && merge.urgency != Urgency::Urgent => {
+                    let is_compared = disk
+                        .layers
+                        .get(&merge.upper.tag)?
+                        .table
+                        .is_some_and(|it| it.is_compared);
+                    merge.checks_lower = !is_compared && may_hide_damage(input);
+                    (!waits_for_scrub(input) && !self.scrub.would_skip(files, &merge)).then_some(Action::Merge(merge))
                 }
-                Action::Seal(_) => may_seal,
-                _ => true,
-            })
+                Action::Seal(_) if !may_seal => None,
+                step => Some(step),
+            }
         })?;
         // A merge frees at most what the layers hold. If that matters, it cannot wait for a quiet guest.
         let waits_for_guest = input.role == Role::Running
@@ -310,6 +320,7 @@ fn next_compaction(input: &OwnerInput<'_>, disk: &DiskFiles, kept: &BTreeSet<Str
             lower: chain[index].tag.clone(),
             step: MergeStep::MoveChecksums,
             urgency: urgency(input, chain[index - 1].used_bytes),
+            checks_lower: false,
         }),
     })
 }

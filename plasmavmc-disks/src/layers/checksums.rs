@@ -243,6 +243,21 @@ impl<'a> SealedLayers<'a> {
         Ok(true)
     }
 
+    /// Whether the clusters of a layer that the one above has, too, are intact.
+    pub(super) async fn is_intact_below(&self, upper: &str, lower: &str) -> Result<bool, DisksError> {
+        let (table, mut from) = (self.table(upper), 0);
+        loop {
+            let entries = table.run_io(move |table| table.read_many(from, 1 << 16));
+            let clusters = Vec::from_iter(entries.await?.into_keys());
+            let Some(last) = clusters.last() else { return Ok(true) };
+            let [_, damaged] = self.check_clusters(lower, &clusters).await?;
+            if !damaged.is_empty() {
+                return Ok(false);
+            }
+            from = last + 1;
+        }
+    }
+
     /// Those of these sorted clusters that match their entries in the table of a layer, and those that do not.
     async fn check_clusters(&self, tag: &str, clusters: &[u64]) -> Result<[BTreeSet<u64>; 2], DisksError> {
         let entries = self.table(tag).entries(clusters.to_vec()).await?;

@@ -136,6 +136,9 @@ impl<'a> Round<'a> {
             Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer).await,
             Action::Merge(merge) if merge.step != MergeStep::MoveChecksums => return self.continue_merge(merge).await,
             _ if !self.lock().await? => return Ok(Outcome::Interrupted),
+            Action::Merge(merge) if merge.checks_lower && !self.check_lower(merge).await? => {
+                return Ok(Outcome::Interrupted);
+            }
             Action::Merge(merge) => self.merge = Some(self.begin_merge(merge).await?),
             _ => return self.work_on_files(action).await,
         }
@@ -366,6 +369,21 @@ impl<'a> Round<'a> {
             &snapshots::tag(new_seal_id()),
         )
         .await
+    }
+
+    /// Returns whether it has finished.
+    async fn check_lower(&self, merge: &Merge) -> Result<bool, DisksError> {
+        let _slot = take_slot(&self.disks.owners.merge_slots, merge.urgency)?;
+        let (disk, tag) = (&merge.upper.disk, &merge.upper.tag);
+        let sealed = self.sealed(disk).await?;
+        let is_intact = self.unless_needed(sealed.is_intact_below(tag, &merge.lower)).await?;
+        if is_intact == Some(false) {
+            self.disks.request_scrub(self.vm).await?;
+            return Err(DisksError::Damaged(format!(
+                "disk {disk} is damaged, and is scrubbed first"
+            )));
+        }
+        Ok(is_intact.is_some())
     }
 
     async fn begin_merge(&self, merge: &Merge) -> Result<Merging, DisksError> {

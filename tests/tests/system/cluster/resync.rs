@@ -173,6 +173,19 @@ mod slow {
     }
 
     #[test]
+    fn a_merge_does_not_hide_damage_that_a_write_has_copied_up_without_a_replica() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"
+                create --disk pool=default,size=8M; io 1 'write -P 1 0 4M'; plasmavmc vm snapshot create db one; scrub
+                damage 1 2; io 1 'write -P 2 2052k 4k'
+                plasmavmc vm snapshot create db two; plasmavmc vm snapshot delete db one
+                soon says 'damaged and not repaired, from 2048 to 2112 KiB' plasmavmc cluster status; soon layers . 1"#;
+            let (functions, _) = DAMAGE.split_once("create ").unwrap_or_default();
+            script(cluster, 0, &format!("{functions}{steps}")).await
+        });
+    }
+
+    #[test]
     fn damage_below_an_interrupted_merge_is_repaired() {
         with_a_witness(async |cluster, _| {
             // A merge begins by moving the checksums up. Between two snapshots it never goes on.

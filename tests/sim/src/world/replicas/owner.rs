@@ -203,6 +203,10 @@ impl KeeperStep<'_> {
                     .side_rng
                     .percent_chance(2 * self.world.setup.interrupt_percent);
         if let Action::Merge(merge) = action {
+            if merge.checks_lower && merge.step == MergeStep::MoveChecksums && self.is_damaged_below(merge)? {
+                self.propose(scrub::note_damage(self.view, self.vm, self.host)?);
+                return Some(failure(false));
+            }
             return self.merge(merge, fails, is_taken);
         }
         let is_damaged = self.file(self.site)?.damage.is_some();
@@ -240,6 +244,15 @@ impl KeeperStep<'_> {
             _ => {}
         }
         Some(Outcome::Done)
+    }
+
+    fn is_damaged_below(&mut self, merge: &Merge) -> Option<bool> {
+        let layers = &self.file(self.site)?.layers;
+        let (upper, lower) = (layers.files.get(&merge.upper.tag)?, layers.files.get(&merge.lower)?);
+        let mut entries = lower.table.iter().flat_map(|(_, entries)| entries);
+        Some(entries.any(|(block, entry)| {
+            upper.cached.contains_key(block) && *entry != layers.read(&merge.lower, *block).checksum()
+        }))
     }
 
     fn merge(&mut self, merge: &Merge, fails: bool, is_needed: bool) -> Option<Outcome> {
