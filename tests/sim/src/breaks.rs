@@ -163,6 +163,10 @@ impl Break {
             Break::FenceWithoutHeartbeatGuard => 2197,
             Break::ShorterAtOnce => 1333,
             Break::NoSession => 1282,
+            Break::IdleReplica => 635,
+            Break::MixtureUntold => 533,
+            Break::HeartbeatRetried => 487,
+            Break::StartOpenExport => 396,
             _ => 1,
         }
     }
