@@ -22,7 +22,8 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, commit};
 use plasmavmc_types::{
     AgentPolicy, HostId, HostName, HostRecord, ObservedState, Operation, OperationId, OperationKind, OperationState,
-    Placement, PoolName, Progress, Task, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    Placement, PoolName, Progress, Task, VmId, VmName, VmNumber, VmRecord, VmRecordFields, VmSpec, VmSpecFields,
+    VmStatus,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use rustls::ClientConfig;
@@ -232,7 +233,10 @@ impl TestHost {
     pub async fn create_as(&self, id: VmId, spec: VmSpec) -> (VmId, OperationId) {
         let last = self.cache.read(|view| view.numbers.keys().next_back().copied());
         let number = last.map_or(0, VmNumber::get) + 1;
-        let record = VmRecord::create(id, VmNumber::new(number).unwrap(), spec).unwrap();
+        let mut fields = VmRecordFields::new(id, VmNumber::new(number).unwrap(), spec);
+        // Otherwise a scrub is due at once, and seals the disks while a test changes their files.
+        fields.created_at_ms = wall_ms();
+        let record = VmRecord::from_fields(fields).unwrap();
         let operation = self.operation(id, OperationKind::Create);
         let write = Transaction::new().create_vm(record.clone()).create(operation.clone());
         self.write(write).await;
@@ -414,12 +418,12 @@ impl Drop for TestHost {
     }
 }
 
-/// A VM without an operating system, as small as QEMU accepts.
 /// For connections to other servers, which there are not.
 fn tls() -> Arc<ClientConfig> {
     pinned_client_config(Authority::generate().unwrap().fingerprint()).unwrap()
 }
 
+/// A VM without an operating system, as small as QEMU accepts.
 pub fn small(name: &str) -> VmSpec {
     small_with(name, |_| {})
 }

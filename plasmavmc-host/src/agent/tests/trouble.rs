@@ -298,7 +298,8 @@ fn a_deleted_vm_whose_start_waits_for_its_backup_is_killed() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(SOON, spawned).await.unwrap();
+        let spawned = tokio::time::timeout(SOON, spawned).await;
+        assert!(spawned.is_ok(), "no QEMU was started: {:#?}", place.vm(vm));
 
         place.want(vm, |record| record.delete().unwrap()).await;
         // Less than the start would wait for QEMU.
