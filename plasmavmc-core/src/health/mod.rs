@@ -22,6 +22,8 @@ use plasmavmc_types::{HaPolicy, HostId, VmId};
 use crate::failover::ha::MIN_VOTERS;
 use crate::failover::protection::{self, CapacityShortfall};
 use crate::problem::{BySubject, LONG_DELAY_MS, RETRY_DELAY_MS};
+use crate::replicas::ReplicaSet;
+use crate::replicas::record::check_allowed_hosts;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible::is_off;
 
@@ -80,6 +82,9 @@ pub fn problems(
             let text = format!("is not protected against a host failure: {}", problem.text);
             add(key, vm, Goal::Protected, Problem { text, ..problem });
         }
+        if let Some(problem) = redundancy_problem(view, vm) {
+            add(format!("redundancy {vm}"), vm, Goal::Other, problem);
+        }
     }
     for (vm, problem) in down {
         add(format!("power {vm}"), vm, Goal::Power, problem);
@@ -90,6 +95,17 @@ pub fn problems(
 /// Whether an alert was sent for this key, and not resolved since.
 fn is_open(view: &ClusterView, key: &str) -> bool {
     view.alerts.values().any(|alerts| alerts.value.open.contains_key(key))
+}
+
+/// The VM is protected, but by fewer replicas than it asks for.
+fn redundancy_problem(view: &ClusterView, vm: VmId) -> Option<Problem> {
+    let spec = view.vm_record(vm).filter(|record| !record.is_deleted())?.spec();
+    let missing = ReplicaSet::for_vm(view, vm)?.missing_redundancy()?;
+    let text = match check_allowed_hosts(spec) {
+        Some(why) => format!("lacks a replica: {missing}, because {why}"),
+        None => format!("lacks a replica: {missing}. Each needs an online host with its pools"),
+    };
+    Some(Problem::with_delay(LONG_DELAY_MS, text))
 }
 
 fn protection_problem(

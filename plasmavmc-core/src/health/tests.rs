@@ -298,6 +298,14 @@ fn a_vm_that_would_not_survive_its_host_is_listed_also_while_it_is_off() {
 }
 
 #[test]
+fn a_missing_third_replica_is_a_problem_of_its_vm() {
+    let found = Vec::from_iter(list(&with_spec(protected(), |fields| fields.replicas = 3)).into_values());
+    let [only] = &found[..] else { panic!("{found:#?}") };
+    assert_eq!((only.subject, only.goal), (Subject::Vm(vm_id(1)), Goal::Other));
+    assert!(only.text.starts_with("VM vm1 lacks a replica: only 2 of 3"), "{only:?}");
+}
+
+#[test]
 fn a_vm_that_cannot_get_its_first_replica_is_listed_with_what_its_host_reports() {
     let without_record = |cluster: Cluster| {
         let volumes = cluster.view.vm_record(vm_id(1)).unwrap().spec().own_volumes();

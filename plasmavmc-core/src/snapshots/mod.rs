@@ -513,13 +513,6 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 format!("the live restore of VM {name} is stalled, and its guest may be waiting: {why}"),
             );
         }
-        if let Some(text) = ReplicaSet::for_vm(view, vm).and_then(|set| set.missing_redundancy()) {
-            let text = match crate::replicas::record::check_allowed_hosts(record.spec()) {
-                Some(why) => format!("VM {name}: {text}, because {why}"),
-                None => format!("VM {name}: {text}. Each needs an online host with its pools"),
-            };
-            add(format!("redundancy {vm}"), text);
-        }
         if let Some(why) = points.disk_move.as_ref().and_then(|record| record.problem.as_ref()) {
             add(
                 format!("move {vm}"),

@@ -270,7 +270,11 @@ impl Observation<'_> {
         };
         let text = format!("it wants {wanted} replicas, and is {}", replication.summary);
         let needs_restart = self.vm.power_on && replication.summary.contains("started without replication support");
-        self.excuse(Goal::Protected, hosts < wanted || needs_restart, text)
+        let goal = match replication.in_sync.len() {
+            0 | 1 => Goal::Protected,
+            _ => Goal::Other,
+        };
+        self.excuse(goal, hosts < wanted || needs_restart, text)
     }
 
     fn excuse(&self, goal: Goal, is_impossible: bool, what: String) -> Result<(), String> {
