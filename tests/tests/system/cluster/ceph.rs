@@ -10,7 +10,8 @@ use plasmavmc_tests::snapshots::run_script;
 use self::failover::CephCluster;
 
 fn with_ceph(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster, &CephLab) -> Result<()> + Send) {
-    let cluster = NamespaceCluster::build_rebootable(hosts).unwrap();
+    let cluster = NamespaceCluster::build_rebootable(hosts).and_then(NamespaceCluster::with_failpoints);
+    let cluster = cluster.unwrap();
     let ceph = CephLab::start(cluster.lab(), false).unwrap();
     let outcome = cluster.run(async || {
         cluster.form().await?;
@@ -35,7 +36,10 @@ fn a_migration_is_not_blocklisted_and_a_qemu_that_has_lost_its_vm_is() {
 }
 
 mod slow {
-    use plasmavmc_tests::lab::cluster::micro_request;
+    use anyhow::Context;
+    use plasmavmc_tests::lab::cluster::{micro_request, until};
+    use plasmavmc_tests::operations::FAILPOINT_ENV;
+    use plasmavmc_tests::replicas::PROTECTED_TIMEOUT;
 
     use super::*;
 
@@ -52,6 +56,34 @@ mod slow {
                 include_str!("ceph.sh")
             );
             run_script(cluster, 0, &script).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_guest_that_starts_paused_is_fenced_although_its_server_died_during_the_start() {
+        with_ceph(1, async |cluster, ceph| {
+            let restart = async |env| {
+                cluster.server(0).context("a server")?.kill();
+                cluster.start_server_with_env(0, &[], env)?;
+                cluster.until_formed(0, 1).await
+            };
+            let run = async |script| run_script(cluster, 0, &format!("{}{script}", ceph.script_prelude()?)).await;
+            restart(&[(FAILPOINT_ENV, "launch-after")]).await?;
+            run("add_ceph_pool fast
+                 plasmavmc vm create db --vcpus 1 --memory 64M --agent none --disk pool=fast,size=8M \
+                     --start-paused --no-wait")
+            .await?;
+            let server = cluster.server(0).context("a server")?;
+            until("the death of the server", PROTECTED_TIMEOUT, async || {
+                server.exit_status().ok_or("it runs")
+            })
+            .await?;
+            restart(&[]).await?;
+            run(r"soon says '^state +paused' plasmavmc vm get db; plasmavmc vm resume db
+                  client=$(rbd status vms/$(rbd ls vms) | grep -oP 'watcher=\K\S+')
+                  kill -KILL $(pidof qemu-system-x86_64); soon says $client ceph osd blocklist ls")
+            .await
+            .map(drop)
         });
     }
 
