@@ -20,7 +20,7 @@ use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::transaction::Transaction;
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_types::{HostId, Incarnation, OperationId, PauseCause, ReplicaRecord, ReplicaState, VmId};
 
 use super::BLOCKS_PER_VM;
@@ -166,13 +166,23 @@ impl World {
         Some(format!("{} has rot on {}: {file:?}", self.vm_name(set.vm), site.name))
     }
 
-    /// A VM that has no replicas, as during a move of its disks, keeps only what it has flushed.
+    /// The VMs of a host whose disks have no other copy, and no replica record or soon none, because they are moved.
+    pub(super) fn unreplicated_vms(&self, site: usize) -> Vec<VmId> {
+        let host = self.sites[site].host;
+        let is_unreplicated = |stored: &VmView| match &stored.replicas {
+            Some(record) => stored.is_switching_pools() && in_sync_hosts(&record.value) == [host],
+            None => true,
+        };
+        let vms = self.store.latest_view().vms.iter();
+        vms.filter(|(vm, it)| self.checker.ledgers.contains_key(vm) && it.host() == Some(host) && is_unreplicated(it))
+            .map(|(vm, _)| *vm)
+            .collect()
+    }
+
+    /// Without replicas, a VM keeps only what it has flushed.
     pub(super) fn forget_unflushed_writes(&mut self, site: usize) {
-        for (vm, ledger) in &mut self.checker.ledgers {
-            let stored = self.store.latest_view().vms.get(vm);
-            if stored.is_some_and(|it| it.replicas.is_none() && it.host() == Some(self.sites[site].host)) {
-                ledger.acknowledged = [0; BLOCKS_PER_VM];
-            }
+        for vm in self.unreplicated_vms(site) {
+            self.write_ledger_mut(vm).acknowledged = [0; BLOCKS_PER_VM];
         }
     }
 

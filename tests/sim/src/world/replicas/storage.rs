@@ -164,7 +164,7 @@ impl StorageFault {
 
 impl World {
     pub fn inject_storage_fault(&mut self, site: usize, fault: StorageFault) {
-        let is_on = self.sites[site].powered;
+        let (is_on, has_only_copy) = (self.sites[site].powered, !self.unreplicated_vms(site).is_empty());
         let storage = &mut self.sites[site].storage;
         match fault {
             StorageFault::FailDisk => storage.is_failing = true,
@@ -191,7 +191,8 @@ impl World {
                 storage.backup = Some((storage.stamp, files));
                 storage.raise_stamp();
             }
-            StorageFault::ReplacePool if !is_on => {
+            // Nothing can notice or undo the loss of disks that have no replicas.
+            StorageFault::ReplacePool if !is_on && !has_only_copy => {
                 (storage.stamp, storage.files) = storage.backup.take().unwrap_or_default();
                 storage.side_files.clear();
                 storage.has_lost_data = true;
