@@ -10,8 +10,10 @@ use plasmavmc_tests::snapshots::run_script;
 use self::failover::CephCluster;
 
 fn with_ceph(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster, &CephLab) -> Result<()> + Send) {
-    let cluster = NamespaceCluster::build_rebootable(hosts).and_then(NamespaceCluster::with_failpoints);
-    let cluster = cluster.unwrap();
+    run_with_ceph(NamespaceCluster::build_rebootable(hosts).unwrap(), test);
+}
+
+fn run_with_ceph(cluster: NamespaceCluster, test: impl AsyncFnOnce(&NamespaceCluster, &CephLab) -> Result<()> + Send) {
     let ceph = CephLab::start(cluster.lab(), false).unwrap();
     let outcome = cluster.run(async || {
         cluster.form().await?;
@@ -61,7 +63,8 @@ mod slow {
 
     #[test]
     fn a_guest_that_starts_paused_is_fenced_although_its_server_died_during_the_start() {
-        with_ceph(1, async |cluster, ceph| {
+        let cluster = NamespaceCluster::build_with_failpoints(1).unwrap();
+        run_with_ceph(cluster, async |cluster, ceph| {
             let restart = async |env| {
                 cluster.server(0).context("a server")?.kill();
                 cluster.start_server_with_env(0, &[], env)?;
