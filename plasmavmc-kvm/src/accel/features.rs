@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::{Accelerator, cache};
+use super::{Accelerator, cache, probe_command};
 use crate::launcher::LaunchCommandExt;
 use crate::qemu::{QemuVersion, machine_versions};
 
@@ -97,13 +96,12 @@ pub async fn detect_features(program: &Path, accelerator: Accelerator, cache_fil
 }
 
 async fn query_qemu(program: &Path, machine: &str) -> io::Result<String> {
-    let mut child = Command::new(program)
+    let mut child = probe_command(program)
         .args(["-no-user-config", "-nodefaults", "-display", "none"])
         .args(["-machine", machine, "-qmp", "stdio"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
-        .kill_on_drop(true)
         .launch()
         .await?;
     // Kept open: QEMU drops unanswered commands when its input ends.

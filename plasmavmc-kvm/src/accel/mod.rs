@@ -25,6 +25,9 @@ use std::fs::OpenOptions;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use plasmavmc_sandbox::ChildSetup;
+use tokio::process::Command;
+
 pub use decision::{
     AccelDecision, AccelSelectionError, AccelSetting, Accelerator, KvmProbeOutcome, check_architecture,
     choose_accelerator,
@@ -35,6 +38,17 @@ pub use trial::{TRIAL_TIMEOUT, TrialError, run_trial};
 const KVM_DEVICE: &str = "/dev/kvm";
 /// The extension of an empty file that says that KVM has run a guest on this host.
 const KVM_WORKED_MARKER: &str = "kvm-has-worked";
+
+/// A QEMU that runs no VM. It ends with the server: on a broken KVM, it would otherwise keep a processor busy for ever.
+fn probe_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    let setup = ChildSetup {
+        is_job: true,
+        ..ChildSetup::default()
+    };
+    setup.apply_to(command.kill_on_drop(true).as_std_mut());
+    command
+}
 
 /// What to probe: this QEMU, with the options that the VM will be started with.
 #[derive(Debug, Clone, Copy)]

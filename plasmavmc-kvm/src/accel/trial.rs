@@ -19,11 +19,11 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::{Instant, timeout_at};
 
 use super::decision::{Accelerator, KvmProbeOutcome};
-use super::{ProbeTarget, firmware};
+use super::{ProbeTarget, firmware, probe_command};
 use crate::launcher::LaunchCommandExt;
 
 /// For QEMU to get ready, which says nothing about the accelerator.
@@ -55,13 +55,12 @@ pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Res
     let mut rom = tempfile::NamedTempFile::new().map_err(|source| TrialError::Firmware { source })?;
     rom.write_all(&firmware::rom_image())
         .map_err(|source| TrialError::Firmware { source })?;
-    let mut child = Command::new(program)
+    let mut child = probe_command(program)
         .args(qemu_arguments(accelerator, machine, cpu, rom.path()))
         .env("LC_ALL", "C")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .kill_on_drop(true)
         .launch()
         .await
         .map_err(|source| TrialError::Start {

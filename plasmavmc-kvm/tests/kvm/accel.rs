@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::accel::{
-    AccelError, AccelSetting, Accelerator, KvmProbeOutcome, ProbeTarget, TRIAL_TIMEOUT, TrialError, probe, run_trial,
+    AccelError, AccelSetting, Accelerator, KvmProbeOutcome, ProbeTarget, TRIAL_TIMEOUT, TrialError, detect_features,
+    probe, run_trial,
 };
 
 const QEMU: &str = "qemu-system-x86_64";
@@ -125,6 +126,26 @@ async fn the_start_of_qemu_does_not_count_against_the_guest() {
     )
     .await;
     assert_eq!(outcome.unwrap(), KvmProbeOutcome::Ran);
+}
+
+#[tokio::test]
+async fn a_qemu_that_is_only_probed_ends_with_its_server() {
+    use std::os::unix::fs::PermissionsExt;
+    let directory = tempfile::tempdir().unwrap();
+    let [program, dump, cache] = ["qemu", "dump", "cache"].map(|name| directory.path().join(name));
+    std::fs::write(&program, format!("#!/bin/sh\nexec setpriv --dump >{dump:?}\n")).unwrap();
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let check = || {
+        let said = std::fs::read_to_string(&dump).unwrap();
+        assert!(said.contains("Parent death signal: KILL"), "{said}");
+        std::fs::remove_file(&dump).unwrap();
+    };
+    let mut target = question("q35", "max");
+    target.program = &program;
+    run_trial(Accelerator::Tcg, target).await.unwrap();
+    check();
+    detect_features(&program, Accelerator::Tcg, &cache).await.unwrap_err();
+    check();
 }
 
 #[tokio::test]
