@@ -16,7 +16,7 @@ pub const PLANNED_DELAY_MS: u64 = 30 * 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject {
-    /// Also its pools, backups, snapshots, devices and certificate.
+    /// Also its pools, backups, devices and certificate.
     Cluster,
     Host(HostId),
     Vm(VmId),
@@ -161,6 +161,11 @@ impl Problem {
     pub(crate) fn since(self, since_ms: Option<u64>) -> Self {
         let since_ms = since_ms.filter(|at_ms| *at_ms > 0);
         Self { since_ms, ..self }
+    }
+
+    /// A problem of a VM's disks or snapshots. Users who are limited to that VM see it, too.
+    pub(crate) fn about_vm(vm: VmId, delay_ms: u64, text: String) -> Self {
+        Self::with_delay(delay_ms, text).about(Subject::Vm(vm), Goal::Other)
     }
 
     pub(crate) fn about(self, subject: Subject, goal: Goal) -> Self {

@@ -503,6 +503,8 @@ fn a_copy_that_cannot_be_opened_leaves_the_set_unless_it_is_the_last_one_or_in_u
 
     let rebuilt = with_copy(with_scrub(cluster(None), 2, true), 2, |copy| copy.id = NUMBER);
     let listed = [0, 24 * 3_600_000].map(|now_ms| damage::problems(&rebuilt.view, now_ms).len());
+    let is_about_vm = |it: &crate::problem::Problem| it.subject == crate::problem::Subject::Vm(vm_id(1));
+    assert!(damage::problems(&rebuilt.view, 0).values().all(is_about_vm));
     assert_eq!((given_up(&rebuilt), listed), (None, [1, 0]));
 
     let primary = with_scrub(cluster(None), 1, true);

@@ -495,9 +495,9 @@ pub fn record_host_report(
 /// The snapshot problems to alert on, by subject.
 pub fn problems(view: &ClusterView) -> BySubject<Problem> {
     let mut found = scrub::problems(view);
-    let mut add = |subject, text| found.insert(subject, Problem::with_delay(LONG_DELAY_MS, text));
     for record in view.vm_records().filter(|record| !record.is_deleted()) {
         let (vm, name, points) = (record.id(), &record.spec().name, restore_points(view, record.id()));
+        let mut add = |key, text| found.insert(key, Problem::about_vm(vm, LONG_DELAY_MS, text));
         let has_disks = |host: HostId| {
             view.vms.get(&vm).is_some_and(|vm| vm.involves_host(host))
                 || ReplicaSet::for_vm(view, vm).is_some_and(|known| known.is_in_sync(host))

@@ -331,8 +331,8 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
                 damage::describe_disks(view, vm, report),
                 describe(report)
             );
-            let subject = format!("scrub {vm} {host} {}", report.has_damage());
-            found.insert(subject, Problem::with_delay(0, text));
+            let key = format!("scrub {vm} {host} {}", report.has_damage());
+            found.insert(key, Problem::about_vm(vm, 0, text));
         }
     }
     found
