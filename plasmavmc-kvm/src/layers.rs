@@ -36,11 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A merge that has not advanced for so long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The size of a qcow2 file that was never written: three clusters, plus one table cluster for each 4 TiB.
-fn empty_image_bytes(size_mb: u64) -> u64 {
-    (3 + size_mb.div_ceil(4 << 20).max(1)) * 64 * 1024
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
     #[error(transparent)]
@@ -108,9 +103,8 @@ impl LayerChain {
         let extra = layers.windows(2).find(|pair| !is_open(&pair[0]) && is_open(&pair[1]));
         if let Some([extra, below]) = extra.filter(|_| layers.len() == open.len() + 1) {
             let (extra, below) = (extra.path.clone(), below.path.clone());
-            let empty_bytes = empty_image_bytes(self.disk.size_mb);
             let repair = move |volume: &Path| {
-                if extra != volume || extra.metadata()?.len() <= empty_bytes {
+                if extra != volume || files::is_unwritten(&extra)? {
                     files::rename_durably(&below, &extra)?;
                 }
                 files::read_chain(volume)

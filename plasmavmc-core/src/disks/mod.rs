@@ -115,6 +115,8 @@ pub struct DiskFiles {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LayerFile {
     pub used_bytes: u64,
+    /// The size of all clusters that it has data in. Checksums and resyncs read whole clusters.
+    pub cluster_bytes: u64,
     /// It also belongs to replaced disks.
     pub has_other_link: bool,
     /// `None` until all its checksums are recorded.

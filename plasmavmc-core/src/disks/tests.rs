@@ -23,6 +23,7 @@ fn files_with_tags([upper, lower]: [&str; 2], upper_mb: u64, has_tables: bool) -
     ];
     let layer = |id, used_mb: u64| LayerFile {
         used_bytes: used_mb << 20,
+        cluster_bytes: used_mb << 20,
         has_other_link: false,
         table: has_tables.then_some(Table { id, is_compared: false }),
     };

@@ -43,7 +43,7 @@ fn changes_since(files: &[DiskFiles], trusted: &TrustedSeals, base: Option<Opera
         let is_above = |tag: &&str| base.is_none() || trusted.tags.get(*tag).copied() != base;
         let above = chain.into_iter().take_while(is_above);
         bytes += above
-            .filter_map(|tag| Some(disk.layers.get(tag)?.used_bytes))
+            .filter_map(|tag| Some(disk.layers.get(tag)?.cluster_bytes))
             .sum::<u64>();
     }
     (bytes, longest)
@@ -168,7 +168,7 @@ impl Owner {
     fn next_check(&mut self, input: &OwnerInput<'_>, files: &[DiskFiles], trusted: &TrustedSeals) -> Option<Action> {
         let sealed = || files.iter().flat_map(DiskFiles::sealed);
         if let Some((name, layer)) = sealed().find(|(_, layer)| layer.table.is_none()) {
-            return Some(Action::Record(name, urgency(input, layer.used_bytes)));
+            return Some(Action::Record(name, urgency(input, layer.cluster_bytes)));
         }
         let peers = Vec::from_iter(input.peers().into_iter().filter(|_| self.reading.is_empty()));
         let uncompared = sealed().filter(|(name, layer)| {

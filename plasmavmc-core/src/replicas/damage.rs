@@ -78,7 +78,10 @@ pub(crate) fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
                     describe_disks(view, set.vm, report),
                     report.error.as_deref().unwrap_or("its files are damaged")
                 );
-                found.insert(format!("scrub {} {host} true", set.vm), Problem::about_vm(set.vm, 0, text));
+                found.insert(
+                    format!("scrub {} {host} true", set.vm),
+                    Problem::about_vm(set.vm, 0, text),
+                );
             }
             if report.differing_bytes > 0 && is_recent && *host == set.primary() && !set.is_deleted() {
                 let text = format!(

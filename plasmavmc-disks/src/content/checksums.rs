@@ -414,14 +414,8 @@ impl SealedLayer {
         };
         self.tools
             .map(&self.alone.0, &self.alone.1, |extent| {
-                let end = extent.start + extent.length;
-                let touched = extent.start / CLUSTER_BYTES..end.div_ceil(CLUSTER_BYTES);
-                if extent.present && extent.zero {
-                    add(touched.start..extent.start.div_ceil(CLUSTER_BYTES), false);
-                    add(touched.start..end / CLUSTER_BYTES, true);
-                }
-                if extent.present {
-                    add(touched, false);
+                for (bytes, is_discarded) in extent.changed_clusters() {
+                    add(bytes.start / CLUSTER_BYTES..bytes.end / CLUSTER_BYTES, is_discarded);
                 }
             })
             .await?;

@@ -1,6 +1,7 @@
 //! Reads the changes between two seals of a disk, and writes them into a new layer.
 //!
-//! Only guest data travels between hosts, never qcow2 metadata. So hosts may have merged their layers differently.
+//! Only guest data travels between hosts, never qcow2 metadata. So hosts may have merged their layers differently. It
+//! travels in whole clusters, because only those have checksums.
 
 use std::io;
 use std::ops::Range;
@@ -27,16 +28,19 @@ pub struct DeltaReader {
 pub struct DeltaWriter(LocalExport);
 
 impl DiskTools {
-    /// Opens what these sealed layers contain, without their backing layers. Without any, it opens a raw disk.
+    /// Opens the clusters that the first `count` layers of a sealed chain have changed. Without any, it opens a raw disk.
     pub async fn open_delta(
         &self,
         disk: &Disk,
         placed: &VmResources,
-        layers: &[VolumeLayer],
+        chain: &[VolumeLayer],
+        count: usize,
     ) -> Result<DeltaReader, ReplicaError> {
-        let (disk, placed) = without_backing(disk, placed, layers);
+        let (mut whole, files) = without_backing(disk, placed, chain);
+        whole.backing.clone_from(&disk.backing);
+        let (disk, placed) = without_backing(disk, placed, &chain[..count.min(chain.len())]);
         let window = self.fill_window(&disk, &placed, RangeWindow::starting_at(0)).await?;
-        let export = export_locally(&disk, &placed, false).await?;
+        let export = export_locally(&whole, &files, false).await?;
         Ok(DeltaReader {
             export,
             window,
@@ -51,8 +55,8 @@ impl DiskTools {
         mut window: RangeWindow,
     ) -> Result<RangeWindow, ReplicaError> {
         let mapped = self.map(disk, placed, |extent| {
-            if extent.present {
-                window.add(extent.start..extent.start + extent.length, extent.zero);
+            for (range, is_zero) in extent.changed_clusters() {
+                window.add(range, is_zero);
             }
         });
         Box::pin(mapped).await?;
@@ -85,6 +89,10 @@ impl DeltaReader {
         };
         let limit = if is_zero { ZERO_CHUNK_BYTES } else { DATA_CHUNK_BYTES };
         let end = range.end.min((range.start + 1).next_multiple_of(limit));
+        // The last cluster of a disk may be incomplete.
+        let Some(end) = Some(end.min(self.size_bytes())).filter(|end| *end > range.start) else {
+            return Ok(None);
+        };
         let mut data = Vec::new();
         if !is_zero {
             data.resize((end - range.start) as usize, 0);
@@ -170,6 +178,35 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn small_changes_are_read_as_whole_clusters_with_the_data_below_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path().join("disk");
+        let qemu_img = QemuImg::find(None).await.unwrap();
+        let (disk, placed) = written_disk(&volume, &qemu_img).await;
+        let sealed = plasmavmc_kvm::layers::seal_offline(&qemu_img, &disk.name, &volume, &"a".repeat(32)).await;
+        sealed.unwrap();
+        assert!(layers::is_unwritten(&volume).unwrap());
+        let mut qemu_io = std::process::Command::new("qemu-io");
+        qemu_io.args(["-c", "write -P 9 4k 4k", "-c", "write -z 2108k 72k"]);
+        assert!(qemu_io.arg(&volume).output().unwrap().status.success());
+        assert!(!layers::is_unwritten(&volume).unwrap());
+        let (tools, chain) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap());
+        let (mut reader, mut found) = (tools.open_delta(&disk, &placed, &chain, 1).await.unwrap(), Vec::new());
+        while let Some((range, data)) = reader.next_chunk().await.unwrap() {
+            let runs = data.chunk_by(PartialEq::eq).map(|run| (run[0], run.len() >> 10));
+            found.push((range.start >> 10..range.end >> 10, Vec::from_iter(runs)));
+        }
+        reader.close().await;
+        let expected = [
+            (0..64, vec![(1, 4), (9, 4), (1, 56)]),
+            (2048..2112, vec![(2, 60), (0, 4)]),
+            (2112..2176, Vec::new()),
+            (2176..2240, vec![(0, 4), (2, 60)]),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[tokio::test]
     async fn a_layer_with_more_extents_than_a_window_keeps_is_read_completely() {
         let directory = tempfile::tempdir().unwrap();
         let volume = directory.path().join("disk");
@@ -178,7 +215,7 @@ mod tests {
         let (tools, chain) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap());
         // The last case resumes in the middle of an extent beyond the first window.
         for (capacity, resume_mb) in [(2, 0_u64), (1, 3)] {
-            let mut reader = tools.open_delta(&disk, &placed, &chain).await.unwrap();
+            let mut reader = tools.open_delta(&disk, &placed, &chain, 1).await.unwrap();
             let small = RangeWindow::with_capacity(0, capacity);
             reader.window = tools
                 .fill_window(&reader.source.1, &reader.source.2, small)

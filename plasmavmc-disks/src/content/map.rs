@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_core::disks::CLUSTER_BYTES;
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::tool::Tool;
@@ -41,6 +42,18 @@ impl Extent {
     /// The offsets of the blocks that it overlaps.
     pub fn blocks(&self, block_bytes: u64) -> impl Iterator<Item = u64> {
         (self.start - self.start % block_bytes..self.start + self.length).step_by(block_bytes as usize)
+    }
+
+    /// The clusters that it changes, in order, as ranges of bytes that may be empty or overlap. `true`: they are all zeros.
+    pub fn changed_clusters(&self) -> impl Iterator<Item = (Range<u64>, bool)> {
+        let (start, end) = (self.start, self.start + self.length);
+        let touched = start - start % CLUSTER_BYTES..end.next_multiple_of(CLUSTER_BYTES);
+        let zeros = [
+            (touched.start..start.next_multiple_of(CLUSTER_BYTES), false),
+            (touched.start..end - end % CLUSTER_BYTES, true),
+        ];
+        let zeros = zeros.into_iter().filter(|_| self.zero);
+        zeros.chain([(touched, false)]).filter(|_| self.present)
     }
 }
 

@@ -185,7 +185,7 @@ impl DiskTools {
         Ok(growth_bytes)
     }
 
-    /// How much data these adjacent layers, newest first, would have as one.
+    /// How much data these adjacent layers, newest first, would have as one, in whole clusters.
     pub async fn merged_bytes(
         &self,
         disk: &Disk,
@@ -193,12 +193,14 @@ impl DiskTools {
         layers: &[VolumeLayer],
     ) -> Result<u64, ReplicaError> {
         let (disk, placed) = without_backing(disk, placed, layers);
-        let mut bytes = 0;
+        let mut window = RangeWindow::with_capacity(0, 0);
         self.map(&disk, &placed, |extent| {
-            bytes += if extent.zero { 0 } else { extent.length }
+            for (range, is_zero) in extent.changed_clusters() {
+                window.add(range, is_zero);
+            }
         })
         .await?;
-        Ok(bytes)
+        Ok(window.data_bytes())
     }
 
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.

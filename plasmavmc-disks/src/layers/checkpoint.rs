@@ -1,7 +1,6 @@
 //! Measures what decides about checkpoints and pins: the writes of a guest, the size of its layers, and free space.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use plasmavmc_core::disk_space::FilesystemSpace;
@@ -9,6 +8,8 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, WriteLoad};
 use plasmavmc_core::snapshots::space::{self, Pins, PoolSpaces};
 use plasmavmc_kvm::argv::VolumeLayer;
+use plasmavmc_kvm::images::layers::cluster_bytes;
+use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{OperationId, VmId};
 use tokio::time::Instant;
@@ -64,7 +65,7 @@ impl DiskManager {
                 if trusted.tags.get(layer_tag(&layer)).is_some_and(|seal| is_base(*seal)) {
                     break;
                 }
-                bytes += tokio::fs::metadata(&layer.path).await?.blocks() * 512;
+                bytes += blocking_io(move || cluster_bytes(&layer.path)).await?;
             }
         }
         Ok((bytes, longest))
@@ -149,7 +150,8 @@ impl DiskManager {
         }
         for (_, run) in &runs {
             for layer in run {
-                bytes += tokio::fs::metadata(&layer.path).await?.blocks() * 512;
+                let path = layer.path.clone();
+                bytes += blocking_io(move || cluster_bytes(&path)).await?;
             }
         }
         // The tables of the layers are read only while the answer can be yes.

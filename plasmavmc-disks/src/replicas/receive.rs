@@ -380,7 +380,7 @@ impl LayerReceiver {
         }
         self.files.switch_to(&self.tag).await?;
         self.files.remove_detached(&self.request.detached_volumes).await?;
-        // An overlay that allocates single sectors needs more flushes than an ordinary one.
+        // The tables of an overlay that allocates single sectors are too large for the cache.
         for chain in &chains {
             seal_chain(chain, &self.manager.context.qemu_img, &self.tag).await?;
         }

@@ -3,7 +3,7 @@
 //! A raw disk has no layers. It is sent whole, for a cold migration, and only while the VM is off.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::snapshots::seals::{self, SealPurpose, TrustedSeals};
 use plasmavmc_core::snapshots::tree::{LayerTransfer, LayerTree};
-use plasmavmc_kvm::images::layers::MAX_LAYERS;
+use plasmavmc_kvm::images::layers::{self, MAX_LAYERS};
 use plasmavmc_kvm::layers::{LayerChain, LayerError};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
@@ -339,8 +339,8 @@ impl LayerSender<'_> {
     async fn active_bytes(&self) -> Result<BTreeMap<String, u64>, DisksError> {
         let mut by_disk = BTreeMap::new();
         for disk in Vec::from_iter(self.target.spec.writable_disks()) {
-            let file = tokio::fs::metadata(self.paths.volume(disk)?).await?;
-            by_disk.insert(disk.name.to_string(), file.blocks() * 512);
+            let bytes = self.paths.run_io(disk, layers::cluster_bytes).await?;
+            by_disk.insert(disk.name.to_string(), bytes);
         }
         Ok(by_disk)
     }
@@ -365,8 +365,11 @@ impl LayerSender<'_> {
         let deps = &self.target.deps;
         let tags = transfer.map(|transfer| transfer.tags.clone()).unwrap_or_default();
         let layers = self.paths.flush_layers(disk, tags).await?;
-        let mut reader = deps.disks.disk_tools().open_delta(disk, &self.paths.0, &layers).await?;
-        let verifier = Verifier::new(&deps.disks, self.target.vm, &self.paths, disk, &layers).await?;
+        let newest = layers.first().map(|layer| layer.path.clone());
+        let read = |volume: &Path| newest.map_or(Ok(Vec::new()), |newest| layers::read_chain_from(volume, &newest));
+        let (chain, tools) = (self.paths.run_io(disk, read).await?, deps.disks.disk_tools());
+        let mut reader = tools.open_delta(disk, &self.paths.0, &chain, layers.len()).await?;
+        let verifier = Verifier::new(&deps.disks, self.target.vm, &self.paths, disk, &chain).await?;
         let header = LayerHeader {
             disk: disk.name.to_string(),
             seal: transfer.map(|transfer| transfer.seal.to_string()),

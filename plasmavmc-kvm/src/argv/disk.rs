@@ -250,9 +250,9 @@ fn layer_objects(
 /// The cache that covers all tables of a layer, if QEMU's default does not. QEMU uses only what the guest's accesses need.
 fn l2_cache_bytes(size_mb: u64) -> Option<u64> {
     const DEFAULT_L2_CACHE_BYTES: u64 = 32 << 20;
-    // Enough for 2 TiB.
+    // Enough for 1 TiB with subclusters, and for twice that without.
     const MAX_L2_CACHE_BYTES: u64 = 256 << 20;
-    let needed_bytes = ((size_mb << 20) / 8192).next_multiple_of(64 << 10);
+    let needed_bytes = ((size_mb << 20) / 4096).next_multiple_of(64 << 10);
     (needed_bytes > DEFAULT_L2_CACHE_BYTES).then_some(needed_bytes.min(MAX_L2_CACHE_BYTES))
 }
 

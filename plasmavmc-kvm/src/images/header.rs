@@ -3,6 +3,7 @@
 //! A qcow2 header may name other files: a backing file, and one that holds the data. A program that opens such an image
 //! opens those files, too. So we check the header first, and never open a file because a header names it.
 
+use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 
 use plasmavmc_types::DiskFormat;
@@ -17,6 +18,7 @@ const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 const MAX_BACKING_NAME_BYTES: usize = 1023;
 const INCOMPATIBLE_CORRUPT: u64 = 1 << 1;
 const INCOMPATIBLE_EXTERNAL_DATA: u64 = 1 << 2;
+const INCOMPATIBLE_SUBCLUSTERS: u64 = 1 << 4;
 const BACKING_FORMAT_EXTENSION: u32 = 0xe279_2aca;
 
 /// The fields of a qcow2 header that decide whether the image may be opened.
@@ -31,6 +33,9 @@ pub struct Qcow2Header {
     pub is_corrupt: bool,
     pub is_encrypted: bool,
     pub has_external_data: bool,
+    pub has_subclusters: bool,
+    /// Where the L1 table is in the file, in bytes.
+    pub l1_table: Range<u64>,
 }
 
 impl Qcow2Header {
@@ -82,6 +87,8 @@ impl Qcow2Header {
         };
         // QEMU writes the format before all other extensions.
         let first_extension = extensions_start.and_then(|start| u32_at(bytes, start as usize));
+        let l1_start = u64_at(bytes, 40).ok_or(TRUNCATED_MESSAGE)?;
+        let l1_bytes = 8 * u64::from(u32_at(bytes, 36).ok_or(TRUNCATED_MESSAGE)?);
         Ok(Self {
             size_bytes: u64_at(bytes, 24).ok_or(TRUNCATED_MESSAGE)?,
             backing,
@@ -89,6 +96,8 @@ impl Qcow2Header {
             is_corrupt: incompatible & INCOMPATIBLE_CORRUPT != 0,
             is_encrypted: u32_at(bytes, 32).ok_or(TRUNCATED_MESSAGE)? != 0,
             has_external_data: incompatible & INCOMPATIBLE_EXTERNAL_DATA != 0,
+            has_subclusters: incompatible & INCOMPATIBLE_SUBCLUSTERS != 0,
+            l1_table: l1_start..l1_start.saturating_add(l1_bytes),
         })
     }
 
@@ -158,6 +167,8 @@ mod tests {
             is_corrupt: false,
             is_encrypted: false,
             has_external_data: false,
+            has_subclusters: false,
+            l1_table: 0..0,
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use crate::pool_fs::{self, if_exists};
 
 /// Also ends a chain that has a cycle.
 pub const MAX_LAYERS: usize = 64;
+const CLUSTER_BYTES: u64 = 64 << 10;
 
 /// The path of the layer with this tag. The volume itself has the empty tag.
 pub fn layer_path(volume: &Path, tag: &str) -> PathBuf {
@@ -141,6 +142,34 @@ pub fn list_sibling_files(volume: &Path, kind: FileKind) -> io::Result<Vec<PathB
         }
     }
     Ok(found)
+}
+
+/// Whether nothing was ever written to a qcow2 file: it ends with its L1 table, and that is empty.
+pub fn is_unwritten(file: &Path) -> io::Result<bool> {
+    // The same limit as QEMU's.
+    const MAX_L1_BYTES: u64 = 32 << 20;
+    let header = read_header(file)?.ok_or_else(|| damaged("it has no qcow2 header"))?;
+    let (table, opened) = (header.l1_table, pool_fs::open(file)?);
+    if table.end - table.start > MAX_L1_BYTES || opened.metadata()?.len() >= table.end.saturating_add(CLUSTER_BYTES) {
+        return Ok(false);
+    }
+    let mut entries = vec![0; (table.end - table.start) as usize];
+    opened.read_exact_at(&mut entries, table.start)?;
+    Ok(entries.iter().all(|byte| *byte == 0))
+}
+
+pub fn has_subclusters(file: &Path) -> io::Result<bool> {
+    Ok(read_header(file)?.is_some_and(|header| header.has_subclusters))
+}
+
+/// The size of all clusters that a file has data in, which is what a resync sends. With subclusters, the file takes less
+/// space than that. A damaged header is reported by whoever opens the file.
+pub fn cluster_bytes(file: &Path) -> io::Result<u64> {
+    let found = file.symlink_metadata()?;
+    match found.is_file() && has_subclusters(file).unwrap_or_default() {
+        true => Ok(found.len()),
+        false => Ok(found.blocks() * 512),
+    }
 }
 
 /// The space that a volume takes, with its layers.

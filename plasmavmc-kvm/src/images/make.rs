@@ -95,14 +95,15 @@ impl QemuImg {
             .await
     }
 
-    /// Creates an empty qcow2 image on a sealed layer in the same directory, which is not opened.
+    /// Creates an empty qcow2 image on a sealed layer in the same directory, which is not opened. It allocates 2 KiB at
+    /// a time, so that a small write does not copy the rest of its cluster.
     pub async fn create_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
-        self.create_overlay_with(path, layer, size_bytes, "cluster_size=64k")
+        self.create_overlay_with(path, layer, size_bytes, "cluster_size=64k,extended_l2=on")
             .await
     }
 
     /// Creates an overlay that can be written before its backing layer exists. It allocates single sectors, so no write
-    /// has to copy the rest of a cluster.
+    /// has to read anything from below.
     pub async fn create_sector_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
         self.create_overlay_with(path, layer, size_bytes, "cluster_size=16k,extended_l2=on")
             .await

@@ -508,9 +508,11 @@ fn inspect_layers(
 ) -> std::io::Result<(BTreeMap<String, LayerFile>, FilesystemSpace)> {
     let mut found = BTreeMap::new();
     for (tag, table) in tables {
-        let file = layers::layer_path(volume, &tag).symlink_metadata()?;
+        let path = layers::layer_path(volume, &tag);
+        let file = path.symlink_metadata()?;
         let layer = LayerFile {
             used_bytes: file.blocks() * 512,
+            cluster_bytes: layers::cluster_bytes(&path)?,
             has_other_link: file.nlink() > 1,
             table: table.state()?,
         };

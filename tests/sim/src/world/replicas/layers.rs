@@ -210,6 +210,7 @@ impl ReplicaFile {
     pub fn inspect(&self, headroom_bytes: u64, linked: &BTreeSet<String>) -> DiskFiles {
         let file = |tag: &str, blocks: usize, table| LayerFile {
             used_bytes: blocks as u64 * BLOCK_BYTES,
+            cluster_bytes: blocks as u64 * BLOCK_BYTES,
             has_other_link: linked.contains(tag),
             table,
         };
