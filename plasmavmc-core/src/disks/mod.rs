@@ -145,6 +145,8 @@ pub struct OwnerInput<'a> {
     pub now_ms: u64,
     /// `None` until it is measured.
     pub load: Option<WriteLoad>,
+    /// How fast a resync could send to the slowest replica. `None` until it is measured.
+    pub link_bytes_per_s: Option<u64>,
     /// The fullest pool of the VM, on all its hosts.
     pub pool: Option<FilesystemSpace>,
     /// A resync reads layers by their names.

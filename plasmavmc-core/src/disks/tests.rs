@@ -61,6 +61,7 @@ fn round_at(
         role: role(&cluster.view, vm_id(1), host_id(1)).unwrap(),
         now_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + at_ms,
         load,
+        link_bytes_per_s: owner.needs_link_speed().then_some(50 << 20),
         pool: None,
         is_sending: false,
         scrub_days: 30,
@@ -295,6 +296,30 @@ fn without_a_replica_a_scrub_reads_the_old_data_before_a_merge_overwrites_it() {
         });
         let has_merged = actions.iter().any(|it| matches!(it, Action::Merge(_)));
         assert_eq!(has_merged, merges, "{actions:?}");
+    }
+}
+
+#[test]
+fn a_guest_gets_a_checkpoint_for_what_it_has_changed_and_never_by_the_clock() {
+    let mut cluster = replicated();
+    change(&mut cluster, 1, |points| {
+        points.checkpoints.insert(host_id(2), vec![operation_id(1)]);
+    });
+    for (changed_mb, expected) in [(2100, 0), (3100, 1)] {
+        let mut found = files_with_tags([&snapshots::tag(operation_id(1)), "lower"], 1, true);
+        found[0].layers.get_mut(ACTIVE).unwrap().cluster_bytes = changed_mb << 20;
+        let (mut owner, mut checkpoints) = (Owner::default(), 0);
+        for at_ms in [0, 10 * DAY_MS, 10 * DAY_MS + 60_000] {
+            round_at(&mut owner, &cluster, at_ms, Some(WriteLoad::default()), |action| {
+                checkpoints += u32::from(matches!(action, Action::Checkpoint(_)));
+                match action {
+                    Action::Inspect => Outcome::Inspected(found.clone()),
+                    Action::Merge(_) | Action::Compare(..) => Outcome::Postponed,
+                    _ => Outcome::Done,
+                }
+            });
+        }
+        assert_eq!(checkpoints, expected, "{changed_mb} MiB");
     }
 }
 

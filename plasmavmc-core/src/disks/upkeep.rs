@@ -32,6 +32,7 @@ pub(super) struct Checkpoints {
     failures: u32,
     /// The time of the last repair that a checkpoint has followed.
     repaired_at_ms: Option<u64>,
+    needs_link_speed: bool,
 }
 
 /// The size of the layers above a seal, and the length of the longest chain.
@@ -81,6 +82,11 @@ fn urgency(input: &OwnerInput<'_>, bytes: u64) -> Urgency {
 }
 
 impl Owner {
+    /// Whether the next round needs [`OwnerInput::link_bytes_per_s`].
+    pub fn needs_link_speed(&self) -> bool {
+        self.checkpoints.needs_link_speed
+    }
+
     pub(super) fn next_upkeep(&mut self, input: &OwnerInput<'_>) -> Option<Action> {
         let may_change = input.may_change_layers();
         if !may_change && !has_reader(input.view, input.vm) {
@@ -143,6 +149,7 @@ impl Owner {
             has_failed,
             failures,
             repaired_at_ms,
+            ..
         } = self.checkpoints;
         let age_ms = last_at_ms.map_or(u64::MAX, |at_ms| input.now_ms.abs_diff(at_ms));
         // The guest may have copied the damage up before it was repaired. Only a comparison finds that.
@@ -155,13 +162,14 @@ impl Owner {
         if input.role != Role::Running {
             return None;
         }
-        if input.load.is_none() {
+        self.checkpoints.needs_link_speed = bytes > seals::SMALL_CHANGE_BYTES;
+        if input.load.is_none() || self.needs_link_speed() && input.link_bytes_per_s.is_none() {
             self.continue_after(RETRY_PAUSE_MS);
         }
+        let is_needed = |speed| seals::is_checkpoint_needed(bytes, speed);
         let is_due = seals::is_checkpoint_urgent(bytes, layers, input.headroom_bytes(), has_failed.then_some(age_ms))
-            || input
-                .load
-                .is_some_and(|load| load.is_checkpoint_due(bytes, layers, age_ms));
+            || input.link_bytes_per_s.is_some_and(is_needed)
+                && input.load.is_some_and(|load| load.allows_checkpoint(layers, age_ms));
         is_due.then_some(SealPurpose::Checkpoint)
     }
 

@@ -22,12 +22,12 @@ use crate::view::ClusterView;
 const MAX_CHECKPOINTS: usize = 32;
 /// A resync sends this much within a second, so it is not worth a seal of its own.
 pub const SMALL_CHANGE_BYTES: u64 = 64 << 20;
-const IDLE_CHECKPOINT_BYTES: u64 = 256 << 20;
-const IDLE_CHECKPOINT_INTERVAL_MS: u64 = 300_000;
-const IDLE_BYTES_PER_S: u64 = 256 << 10;
-/// After a seal, the first write to each cluster copies it. So a busy guest gets few of them.
-const BUSY_CHECKPOINT_BYTES: u64 = 2 << 30;
-const BUSY_CHECKPOINT_INTERVAL_MS: u64 = 600_000;
+/// A checkpoint is needed when a resync would take longer than this.
+const MAX_RESYNC_S: u64 = 60;
+/// On a faster link, the disks and the checksums are the limit.
+const MAX_RESYNC_BYTES_PER_S: u64 = 100 << 20;
+/// The merge after a checkpoint writes all changes again. So a guest that keeps rewriting more than that gets few.
+const MIN_CHECKPOINT_INTERVAL_MS: u64 = 600_000;
 /// Every attempt may pause the guest.
 const URGENT_RETRY_MS: u64 = 10_000;
 const CONGESTED_LATENCY_MS: u64 = 250;
@@ -210,7 +210,6 @@ pub fn is_checkpoint_urgent(
 /// The recent writes of a guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteLoad {
-    pub bytes_per_s: u64,
     pub latency_ms: u64,
 }
 
@@ -220,14 +219,15 @@ impl WriteLoad {
         self.latency_ms >= CONGESTED_LATENCY_MS && layers < LONG_CHAIN_LAYERS
     }
 
-    /// Whether to seal all replicas, given how much a resync would send, and the time since the last checkpoint.
-    pub fn is_checkpoint_due(self, changed_bytes: u64, layers: usize, age_ms: u64) -> bool {
-        let is_due = changed_bytes >= IDLE_CHECKPOINT_BYTES
-            && self.bytes_per_s < IDLE_BYTES_PER_S
-            && age_ms >= IDLE_CHECKPOINT_INTERVAL_MS
-            || changed_bytes >= BUSY_CHECKPOINT_BYTES && age_ms >= BUSY_CHECKPOINT_INTERVAL_MS;
-        is_due && self.latency_ms < CONGESTED_LATENCY_MS && layers < LONG_CHAIN_LAYERS
+    /// Whether a checkpoint that is needed may be made now, given the time since the last one.
+    pub fn allows_checkpoint(self, layers: usize, age_ms: u64) -> bool {
+        age_ms >= MIN_CHECKPOINT_INTERVAL_MS && self.latency_ms < CONGESTED_LATENCY_MS && layers < LONG_CHAIN_LAYERS
     }
+}
+
+/// Whether a resync of these changes would take too long.
+pub fn is_checkpoint_needed(changed_bytes: u64, link_bytes_per_s: u64) -> bool {
+    changed_bytes > SMALL_CHANGE_BYTES.max(MAX_RESYNC_S * link_bytes_per_s.min(MAX_RESYNC_BYTES_PER_S))
 }
 
 #[cfg(test)]
@@ -235,19 +235,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoints_prefer_idle_guests_and_avoid_slow_links_and_long_chains() {
-        let load = |bytes_per_s, latency_ms| WriteLoad {
-            bytes_per_s,
-            latency_ms,
-        };
-        assert!(load(0, 0).is_checkpoint_due(300 << 20, 2, 300_000));
-        assert!(!load(0, 0).is_checkpoint_due(300 << 20, 2, 60_000));
-        assert!(!load(0, 0).is_checkpoint_due(200 << 20, 2, u64::MAX));
-        assert!(!load(0, 0).is_checkpoint_due(8 << 30, 40, u64::MAX));
-        assert!(!load(1 << 20, 5).is_checkpoint_due(8 << 30, 2, 60_000));
-        assert!(load(1 << 20, 5).is_checkpoint_due(8 << 30, 2, 600_000));
-        assert!(!load(1 << 20, 900).is_checkpoint_due(8 << 30, 2, 600_000));
-        assert!(load(0, 900).postpones_merges(4) && !load(0, 900).postpones_merges(40));
+    fn a_checkpoint_is_needed_once_a_resync_would_take_a_minute() {
+        let is_needed = |changed_mb: u64, link_mb: u64| is_checkpoint_needed(changed_mb << 20, link_mb << 20);
+        assert!(!is_needed(2100, 110) && !is_needed(2100, 50) && is_needed(2100, 11));
+        assert!(is_needed(7000, 1200) && is_needed(70, 0) && !is_needed(60, 0));
+    }
+
+    #[test]
+    fn checkpoints_avoid_congested_links_long_chains_and_each_other() {
+        let load = |latency_ms| WriteLoad { latency_ms };
+        assert!(load(5).allows_checkpoint(2, 600_000) && !load(5).allows_checkpoint(2, 60_000));
+        assert!(!load(900).allows_checkpoint(2, u64::MAX) && !load(0).allows_checkpoint(40, u64::MAX));
+        assert!(load(900).postpones_merges(4) && !load(900).postpones_merges(40));
     }
 
     #[test]

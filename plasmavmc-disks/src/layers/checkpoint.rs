@@ -1,6 +1,7 @@
-//! Measures what decides about checkpoints and pins: the writes of a guest, the size of its layers, and free space.
+//! Measures what decides about checkpoints and pins: the writes of a guest, the size of its layers, the links to its
+//! replicas, and free space.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plasmavmc_core::disk_space::FilesystemSpace;
@@ -11,19 +12,30 @@ use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers::cluster_bytes;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_types::{OperationId, VmId};
+use plasmavmc_proto::node::MeasureLinkRequest;
+use plasmavmc_store::peers::NodeRpcClient;
+use plasmavmc_types::{HostId, OperationId, VmId};
 use tokio::time::Instant;
 
 use super::{DiskManager, DisksError, layer_tag, layered_disks, new_seal_id};
 
 /// Over a slow link, a shorter sample may contain no completed write.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// A link is measured by sending this much, at most so often, and for about this long.
+const LINK_PROBE_BYTES: usize = 1 << 20;
+const LINK_PROBES: usize = 16;
+const LINK_PROBE_TIME: Duration = Duration::from_secs(1);
+const LINK_SPEED_MAX_AGE: Duration = Duration::from_secs(3600);
+
+/// The bytes per second that were last measured to each host. It is locked during a measurement.
+#[derive(Debug, Default)]
+pub(super) struct LinkSpeeds(tokio::sync::Mutex<BTreeMap<HostId, (Instant, u64)>>);
 
 /// Follows the writes of one running VM.
 #[derive(Debug, Default)]
 pub(super) struct WriteMonitor {
-    /// QEMU's counters of bytes, requests and nanoseconds.
-    sample: Option<(Instant, [u64; 3])>,
+    /// QEMU's counters of requests and nanoseconds.
+    sample: Option<(Instant, [u64; 2])>,
     load: Option<WriteLoad>,
 }
 
@@ -33,13 +45,10 @@ impl WriteMonitor {
         if self.sample.is_some_and(|(at, _)| at.elapsed() < MIN_SAMPLE_INTERVAL) {
             return Ok(self.load);
         }
-        let counters = machine
-            .disk_counters(["wr_bytes", "wr_operations", "wr_total_time_ns"])
-            .await?;
-        self.load = self.sample.replace((Instant::now(), counters)).map(|(at, before)| {
-            let [bytes, requests, time_ns] = std::array::from_fn(|index| counters[index].saturating_sub(before[index]));
+        let counters = machine.disk_counters(["wr_operations", "wr_total_time_ns"]).await?;
+        self.load = self.sample.replace((Instant::now(), counters)).map(|(_, before)| {
+            let [requests, time_ns] = std::array::from_fn(|index| counters[index].saturating_sub(before[index]));
             WriteLoad {
-                bytes_per_s: bytes / at.elapsed().as_secs().max(1),
                 latency_ms: time_ns / requests.max(1) / 1_000_000,
             }
         });
@@ -79,6 +88,47 @@ impl DiskManager {
             most = most.max(Some(self.changes_since(vm, |seal| Some(seal) == base).await?));
         }
         Ok(most)
+    }
+
+    /// How fast a resync could send to the slowest in-sync replica of a VM. `None`: another link is being measured.
+    pub(super) async fn link_bytes_per_s(&self, vm: VmId) -> Option<u64> {
+        let hosts = self.with_view(|view| {
+            let set = ReplicaSet::for_vm(view, vm)?;
+            Some(Vec::from_iter(set.set_members_except(self.host).map(|(host, _)| host)))
+        })?;
+        let mut known = self.owners.links.0.try_lock().ok()?;
+        known.retain(|_, (at, _)| at.elapsed() < LINK_SPEED_MAX_AGE);
+        let mut slowest = self
+            .context
+            .resync_mb
+            .map_or(u64::MAX, |mb| mb.get().saturating_mul(1 << 20));
+        for host in hosts {
+            if !known.contains_key(&host) {
+                known.extend(
+                    self.measure_link(host)
+                        .await
+                        .map(|speed| (host, (Instant::now(), speed))),
+                );
+            }
+            // A link that cannot carry one probe in time is as slow as any.
+            slowest = slowest.min(known.get(&host).map_or(0, |(_, speed)| *speed));
+        }
+        Some(slowest)
+    }
+
+    /// The fastest probe counts, because the guests use the link, too.
+    async fn measure_link(&self, host: HostId) -> Option<u64> {
+        let probe = |mut client: NodeRpcClient| async move {
+            let (began, mut fastest) = (Instant::now(), Duration::MAX);
+            for _ in (0..LINK_PROBES).take_while(|_| began.elapsed() < LINK_PROBE_TIME) {
+                let (padding, sent) = (vec![0; LINK_PROBE_BYTES], Instant::now());
+                client.measure_link(MeasureLinkRequest { padding }).await?;
+                fastest = fastest.min(sent.elapsed());
+            }
+            Ok(tonic::Response::new(fastest))
+        };
+        let fastest = self.call_host(host, probe).await.ok()?;
+        Some((LINK_PROBE_BYTES as f64 / fastest.as_secs_f64()) as u64)
     }
 
     /// A pool that does not respond is left out. The host reports it.

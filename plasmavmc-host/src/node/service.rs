@@ -25,8 +25,9 @@ use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
     FetchImageResponse, FindCopyRequest, FindCopyResponse, GetHistoryRequest, LayersRequest, ListLayersResponse,
-    ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
-    SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
+    ListUsageRequest, ListeningRequest, ListeningResponse, MeasureLinkRequest, MeasureLinkResponse, Memory,
+    OpenReplicaRequest, OpenReplicaResponse, SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest,
+    SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
     CompareChecksumsRequest, CompareChecksumsResponse, FirmwareArchive, KeepImagesRequest, KeepImagesResponse,
@@ -219,6 +220,10 @@ impl Node for NodeService {
             .compare_checksums(request.into_inner())
             .await;
         to_rpc_result(compared.map_err(disks_error))
+    }
+
+    async fn measure_link(&self, _: Request<MeasureLinkRequest>) -> RpcResult<MeasureLinkResponse> {
+        Ok(Response::new(MeasureLinkResponse {}))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {

@@ -25,7 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::round::Round;
-use super::checkpoint::WriteMonitor;
+use super::checkpoint::{LinkSpeeds, WriteMonitor};
 use super::{DiskManager, DisksError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,6 +43,7 @@ pub struct Owners {
     has_request: Notify,
     merge_slots: Arc<Semaphore>,
     scrub_slots: Arc<Semaphore>,
+    pub(super) links: LinkSpeeds,
 }
 
 impl Default for Owners {
@@ -52,6 +53,7 @@ impl Default for Owners {
             has_request: Notify::new(),
             merge_slots: Arc::new(Semaphore::new(BACKGROUND_MERGES)),
             scrub_slots: Arc::new(Semaphore::new(1)),
+            links: LinkSpeeds::default(),
         }
     }
 }
@@ -256,6 +258,10 @@ impl DiskManager {
             Some(machine) => monitor.measure(&machine).await.unwrap_or_default(),
             None => None,
         };
+        let link_bytes_per_s = match role == Role::Running && owner.needs_link_speed() {
+            true => self.link_bytes_per_s(vm).await,
+            false => None,
+        };
         let (pool, mut round) = (self.fullest_pool(vm).await, Round::new(self, vm, role));
         let is_sending = round.is_sending();
         let mut decide = |step: &mut dyn FnMut(&mut Owner, &OwnerInput<'_>)| {
@@ -267,6 +273,7 @@ impl DiskManager {
                     role,
                     now_ms: wall_ms(),
                     load,
+                    link_bytes_per_s,
                     pool,
                     is_sending,
                     scrub_days: self.scrub_days(),

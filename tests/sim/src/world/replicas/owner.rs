@@ -130,6 +130,7 @@ impl KeeperStep<'_> {
             role,
             now_ms: self.world.wall_ms(self.site),
             load: Some(WriteLoad::default()),
+            link_bytes_per_s: Some(0),
             pool: self.world.sites[self.site].is_full.then_some(FULL_POOL),
             is_sending: self.is_sending(),
             scrub_days: 0,
