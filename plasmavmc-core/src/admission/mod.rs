@@ -197,7 +197,9 @@ impl AdmissionControl<'_> {
         disks::check_same_pool(visible, id, &spec)?;
         // A VM that needs new disks is refused for that, or recreated.
         let keeps_disks = check_existing_disks(visible, id, &spec).is_ok();
-        let unsupported = record::check_disk_change(visible, id, &spec).filter(|_| keeps_disks);
+        let unsupported = record::check_disk_change(visible, id, &spec)
+            .or_else(|| crate::snapshots::space::check_growth(visible, id, &spec))
+            .filter(|_| keeps_disks);
         let first = self
             .unsatisfiable_fields(visible, &spec, Some(old))
             .chain(unsupported.map(|problem| ("disks".to_owned(), problem)))

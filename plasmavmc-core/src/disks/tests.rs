@@ -1,11 +1,14 @@
 //! What the simulator does not reach: operations that read, long work, and schedules.
 
-use plasmavmc_types::{OperationState, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, RestorePoints};
+use plasmavmc_types::{
+    OperationState, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, RestorePoints, VmSpecFields,
+};
 
 use super::compare::{Comparison, LOST, Verdict, Version, judge};
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
-use crate::snapshots::tests::{change, name, snapshot, with_disk, with_work};
+use crate::snapshots::space;
+use crate::snapshots::tests::{change, disk, name, snapshot, with_disk, with_work};
 use crate::stored::Entry;
 
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -321,6 +324,51 @@ fn a_guest_gets_a_checkpoint_for_what_it_has_changed_and_never_by_the_clock() {
         }
         assert_eq!(checkpoints, expected, "{changed_mb} MiB");
     }
+}
+
+/// So many replicated VMs with a disk of 8 MiB, in pools with this much headroom on the two hosts.
+fn with_headroom(vms: u32, headroom_mb: [u64; 2]) -> Cluster {
+    let mut cluster = replicated();
+    let record = cluster.view.vms[&vm_id(1)].replicas.clone().unwrap();
+    for vm in 1..=vms {
+        let replicate = |fields: &mut VmSpecFields| (fields.disks, fields.replicas) = (vec![disk("root")], 2);
+        cluster = cluster.with_custom_vm(vm, replicate).with_placement(vm, 1);
+        let entry = Entry::Replicas(vm_id(vm), record.value.clone());
+        cluster.view.put(entry, record.revision);
+    }
+    for (host, headroom_mb) in (1..).zip(headroom_mb) {
+        let place = serde_json::json!({ "directory": "/pool", "size_mb": 1000, "free_mb": 125 + headroom_mb });
+        let places = [("default".parse().unwrap(), serde_json::from_value(place).unwrap())];
+        cluster = cluster.with_host(host, |fields| fields.facts.pool_places = places.into());
+    }
+    cluster
+}
+
+#[test]
+fn the_vms_of_a_pool_share_its_headroom_and_the_status_warns_before_it_is_gone() {
+    for (vms, share, warnings) in [(1, 1000, 0), (2, 1000, 0), (10, 200, 1)] {
+        let cluster = with_headroom(vms, [500, 70]);
+        let set = ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap();
+        assert_eq!(space::headroom_share(&set, 1000), share);
+        let found = space::problems(&cluster.view, |_| false);
+        assert_eq!(found.len(), warnings, "{found:?}");
+        let figures = "has 70 MiB to spare, and its replicated VMs need 80 MiB";
+        assert!(found.values().all(|it| it.text.contains(figures)), "{found:?}");
+    }
+    assert_eq!(space::problems(&with_headroom(8, [500, 70]).view, |_| true).len(), 1);
+}
+
+#[test]
+fn a_disk_does_not_grow_by_what_fits_on_only_one_host() {
+    let cluster = with_headroom(1, [500, 70]);
+    let spec = cluster.view.vm_record(vm_id(1)).unwrap().spec();
+    let check = |size_mb| {
+        let grown = spec.edit(|fields| fields.disks[0].size_mb = size_mb).unwrap();
+        space::check_growth(&cluster.view, vm_id(1), &grown)
+    };
+    assert!(check(108).is_some_and(|why| why.contains("by 100 MiB") && why.contains("only 70 MiB")));
+    // Pools are thin.
+    assert_eq!([check(8), check(78), check(2000)], [None, None, None]);
 }
 
 #[test]

@@ -167,7 +167,8 @@ impl Owner {
             self.continue_after(RETRY_PAUSE_MS);
         }
         let is_needed = |speed| seals::is_checkpoint_needed(bytes, speed);
-        let is_due = seals::is_checkpoint_urgent(bytes, layers, input.headroom_bytes(), has_failed.then_some(age_ms))
+        let headroom_bytes = space::headroom_share(&set, input.headroom_bytes());
+        let is_due = seals::is_checkpoint_urgent(bytes, layers, headroom_bytes, has_failed.then_some(age_ms))
             || input.link_bytes_per_s.is_some_and(is_needed)
                 && input.load.is_some_and(|load| load.allows_checkpoint(layers, age_ms));
         is_due.then_some(SealPurpose::Checkpoint)

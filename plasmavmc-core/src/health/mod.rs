@@ -51,6 +51,7 @@ pub fn problems(
 ) -> BySubject<Problem> {
     let mut found = crate::backups::problems(view, now_ms);
     found.extend(crate::snapshots::problems(view));
+    found.extend(crate::snapshots::space::problems(view, |key| is_open(view, key)));
     found.extend(crate::replicas::damage::problems(view, now_ms));
     found.extend(crate::devices::problems(view));
     found.extend(crate::certificate::problems(view, now_ms));

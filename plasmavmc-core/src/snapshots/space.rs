@@ -9,11 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{HostId, OperationId, PoolName, ReplicaState, RestorePoints, VmId};
+use plasmavmc_types::{HostId, OperationId, PoolName, ReplicaState, RestorePoints, VmId, VmSpec};
 
 use super::seals::TrustedSeals;
 use super::{disk_jobs, edit_restore_points, restorable_snapshots, restore_points};
 use crate::disk_space::FilesystemSpace;
+use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
 use crate::replicas::ReplicaSet;
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -27,6 +28,9 @@ const SEAL_DIVISOR: u64 = 4;
 /// Pins are given up when the headroom is less than this fraction of what they hold, because a long merge must begin
 /// earlier.
 const RELEASE_DIVISOR: u64 = 8;
+
+/// With less headroom than this for each replicated VM, or than its disks if they are smaller, the status warns.
+const WORKING_SPACE_MB: u64 = 1024;
 
 /// Whether to seal and merge now, whatever the clock says and however busy the guest is.
 pub fn is_seal_urgent(changed_bytes: u64, headroom_bytes: u64) -> bool {
@@ -55,12 +59,105 @@ pub fn fullest_pool(view: &ClusterView, vm: VmId, local: &PoolSpaces) -> Option<
         let others = set.iter().flat_map(|set| set.set_members_except(set.primary()));
         let heartbeats = others.filter_map(|(host, _)| view.hosts.get(&host)?.heartbeat.as_ref());
         let places = heartbeats.filter_map(|last| last.value.facts.pool_places.get(&pool));
-        all.extend(places.map(|place| FilesystemSpace {
-            total_bytes: place.size_mb.saturating_mul(1 << 20),
-            free_bytes: place.free_mb.saturating_mul(1 << 20),
-        }));
+        all.extend(places.map(|place| reported_space(place.size_mb, place.free_mb)));
     }
     all.into_iter().min_by_key(|space| space.headroom_bytes())
+}
+
+fn reported_space(size_mb: u64, free_mb: u64) -> FilesystemSpace {
+    FilesystemSpace {
+        total_bytes: size_mb.saturating_mul(1 << 20),
+        free_bytes: free_mb.saturating_mul(1 << 20),
+    }
+}
+
+/// In MiB. `None`: the host does not report the size of this pool.
+fn headroom_mb(view: &ClusterView, host: HostId, pool: &PoolName) -> Option<u64> {
+    let place = view
+        .hosts
+        .get(&host)?
+        .heartbeat
+        .as_ref()?
+        .value
+        .facts
+        .pool_places
+        .get(pool)?;
+    (place.size_mb > 0).then(|| reported_space(place.size_mb, place.free_mb).headroom_bytes() >> 20)
+}
+
+/// The hosts that keep the disks of a VM with replicas.
+fn replica_hosts<'a>(set: &ReplicaSet<'a>) -> impl Iterator<Item = HostId> + use<'a> {
+    let is_replicated = !set.is_deleted() && set.spec().is_some_and(VmSpec::is_replicated);
+    let replicas = set.replicas.value.replicas.iter();
+    let kept = replicas.filter(move |(_, it)| is_replicated && !it.is_surplus && it.state != ReplicaState::Diverged);
+    kept.map(|(host, _)| *host)
+}
+
+/// The sizes in MiB of the replicated VMs in each pool of each host.
+fn replicated_sizes(view: &ClusterView) -> BTreeMap<(HostId, PoolName), Vec<u64>> {
+    let mut sizes = BTreeMap::<_, Vec<u64>>::new();
+    for set in view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm)) {
+        let Some(spec) = set.spec() else { continue };
+        for (host, pool) in replica_hosts(&set).flat_map(|host| spec.own_pools().into_iter().map(move |it| (host, it)))
+        {
+            let size_mb = spec.size_mb_in(&pool);
+            sizes.entry((host, pool)).or_default().push(size_mb);
+        }
+    }
+    sizes
+}
+
+/// The part of a pool's headroom that counts for the checkpoints of one VM. A host that comes back resyncs all its VMs at
+/// once, so all their changes together get no more than half of it.
+pub fn headroom_share(set: &ReplicaSet<'_>, headroom_bytes: u64) -> u64 {
+    let pools = set.spec().map(VmSpec::own_pools).unwrap_or_default();
+    let count_on = |host: HostId| {
+        let all = set.view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(set.view, *vm));
+        let there = all
+            .filter(|other| other.replica(host).is_some())
+            .filter_map(|other| other.spec());
+        there.filter(|spec| !spec.own_pools().is_disjoint(&pools)).count() as u64
+    };
+    let neighbours = replica_hosts(set).map(count_on).max().unwrap_or_default();
+    headroom_bytes / (2 * neighbours).max(SEAL_DIVISOR) * SEAL_DIVISOR
+}
+
+/// The pools that are too full for their replicated VMs, before any replica is dropped. `is_open` tells whether the
+/// problem with a key has an alert, which then lasts until there is somewhat more space.
+pub fn problems(view: &ClusterView, is_open: impl Fn(&str) -> bool) -> BySubject<Problem> {
+    let problem = |((host, pool), sizes_mb): ((HostId, PoolName), Vec<u64>)| {
+        view.open_session_epoch(host)?;
+        let (name, spare_mb) = (view.host_name(host), headroom_mb(view, host, &pool)?);
+        let key = format!("replica space in {pool} on {name}");
+        let needed_mb: u64 = sizes_mb.iter().map(|size_mb| WORKING_SPACE_MB.min(*size_mb)).sum();
+        let text = format!(
+            "pool {pool} on {name} has {spare_mb} MiB to spare, and its replicated VMs need {needed_mb} MiB for \
+             checkpoints, resyncs and failovers. They get slower, and may lose their replica there. Free some space, or \
+             move disks to another pool"
+        );
+        let margin_mb = if is_open(&key) { needed_mb / 4 } else { 0 };
+        (spare_mb < needed_mb + margin_mb).then(|| (key, Problem::with_delay(LONG_DELAY_MS, text)))
+    };
+    replicated_sizes(view).into_iter().filter_map(problem).collect()
+}
+
+/// Refuses disks that are added or grown, if that fits on only some hosts of a VM. The others would lose their replica.
+pub fn check_growth(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
+    let set = ReplicaSet::for_vm(view, vm).filter(|_| new.is_replicated())?;
+    new.own_pools().into_iter().find_map(|pool| {
+        let growth_mb = new.size_mb_in(&pool).saturating_sub(set.spec()?.size_mb_in(&pool));
+        let online = replica_hosts(&set).filter(|host| set.has_open_session(*host));
+        let spare = BTreeSet::from_iter(online.filter_map(|host| Some((headroom_mb(view, host, &pool)?, host))));
+        let ((least_mb, fullest), (most_mb, emptiest)) = (*spare.first()?, *spare.last()?);
+        (least_mb < growth_mb && growth_mb <= most_mb).then(|| {
+            format!(
+                "would grow by {growth_mb} MiB in pool {pool}. {} has room for that, but {} has only {least_mb} MiB to \
+                 spare, and each keeps a replica: free some space there, or choose a smaller size",
+                view.host_name(emptiest),
+                view.host_name(fullest)
+            )
+        })
+    })
 }
 
 /// Seals that are kept only to make a later transfer short.
