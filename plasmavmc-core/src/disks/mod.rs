@@ -247,6 +247,8 @@ pub enum Outcome {
     Interrupted,
     /// The VM starts or stops, or the host has too much of such work.
     Postponed,
+    /// There is no room for a merge. The lower layer has given up what the upper one covers, which frees as much.
+    Trimmed,
     Compared(compare::Comparison),
     Verified(Verification),
     Repaired {
@@ -294,6 +296,8 @@ struct Round {
     files: Option<Vec<DiskFiles>>,
     has_sealed: bool,
     merge: Option<Merge>,
+    /// The lower layers of the merges that have no room.
+    trimmed: BTreeSet<LayerName>,
     has_released_pins: bool,
     /// The layers that cannot be compared now.
     uncompared: BTreeSet<LayerName>,

@@ -372,6 +372,17 @@ fn a_disk_does_not_grow_by_what_fits_on_only_one_host() {
 }
 
 #[test]
+fn a_merge_without_room_is_tried_once_in_a_round_and_is_no_problem() {
+    let actions = round(&mut Owner::default(), &running(), 0, |action| match action {
+        Action::Inspect => Outcome::Inspected(files(100, true)),
+        Action::Merge(_) => Outcome::Trimmed,
+        _ => Outcome::Done,
+    });
+    let merges = actions.iter().filter(|it| matches!(it, Action::Merge(_)));
+    assert_eq!((merges.count(), actions.last()), (1, Some(&Action::Report(None))));
+}
+
+#[test]
 fn no_merge_waits_for_a_scrub_while_the_guest_fills_the_pool() {
     let mut found = files(1, true);
     found[0].headroom_bytes = 300 << 20;

@@ -201,6 +201,8 @@ impl Owner {
             let active = disk.layers.get(ACTIVE)?;
             let can_wait =
                 layers < seals::LONG_CHAIN_LAYERS && !space::is_seal_urgent(active.used_bytes, disk.headroom_bytes);
+            let trimmed = self.round.trimmed.iter().filter(|it| it.disk == disk.name);
+            let kept = kept.iter().chain(trimmed.map(|it| &it.tag)).cloned().collect();
             match next_compaction(input, disk, &kept)? {
                 Action::Merge(mut merge) if can_wait && merge.urgency != Urgency::Urgent => {
                     let is_compared = disk
@@ -275,6 +277,10 @@ impl Owner {
     }
 
     fn record_merge(&mut self, merge: &Merge, outcome: &Outcome) {
+        if *outcome == Outcome::Trimmed {
+            let (disk, tag) = (merge.upper.disk.clone(), merge.lower.clone());
+            self.round.trimmed.insert(LayerName { disk, tag });
+        }
         let step = match (merge.step, outcome) {
             (MergeStep::MoveChecksums, Outcome::Done) => Some(MergeStep::Copy),
             (MergeStep::MoveChecksums | MergeStep::Close { .. }, _) => None,

@@ -37,6 +37,13 @@ pub fn is_seal_urgent(changed_bytes: u64, headroom_bytes: u64) -> bool {
     changed_bytes >= MIN_GAIN_BYTES.max(headroom_bytes / SEAL_DIVISOR)
 }
 
+/// Whether a merge may let its lower layer grow by this much. Only a small one may use the reserve of the pool, because
+/// guests are paused and replicas are dropped when that is reached.
+pub fn has_room_for_merge(growth_bytes: u64, space: FilesystemSpace) -> bool {
+    let spare_bytes = space.headroom_bytes().max(MIN_GAIN_BYTES.min(space.free_bytes));
+    growth_bytes.saturating_add(growth_bytes / 4) <= spare_bytes
+}
+
 /// Changes whenever the headroom shrinks by about a sixth. The layers in that pool are then looked at again.
 pub fn headroom_level(space: FilesystemSpace) -> u32 {
     ((space.headroom_bytes().max(MIN_GAIN_BYTES) as f64).log2() * 4.0) as u32

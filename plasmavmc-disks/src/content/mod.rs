@@ -5,6 +5,7 @@
 pub mod checksums;
 pub mod delta;
 mod map;
+pub mod overlap;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -150,39 +151,6 @@ impl DiskTools {
             export: storage_daemon::export_locally(&for_bulk_writes(disk), placed, true).await?,
             inherited: BTreeSet::new(),
         })
-    }
-
-    /// By how much a sealed layer grows when the one above is merged into it: by the clusters that it does not have yet.
-    /// The result is too high if the upper layer has more ranges than a window keeps.
-    pub async fn merge_growth_bytes(
-        &self,
-        disk: &Disk,
-        placed: &VmResources,
-        [upper, lower]: [&VolumeLayer; 2],
-    ) -> Result<u64, ReplicaError> {
-        let clusters = |extent: &Extent| {
-            let cluster_bytes = QCOW2_CLUSTER_BYTES as u64;
-            extent.start - extent.start % cluster_bytes..(extent.start + extent.length).next_multiple_of(cluster_bytes)
-        };
-        let mut window = RangeWindow::starting_at(0);
-        let alone = without_backing(disk, placed, std::slice::from_ref(upper));
-        self.map(&alone.0, &alone.1, |extent| {
-            if !extent.zero {
-                window.add(clusters(extent), false);
-            }
-        })
-        .await?;
-        let mut growth_bytes = window.data_bytes();
-        let alone = without_backing(disk, placed, std::slice::from_ref(lower));
-        self.map(&alone.0, &alone.1, |extent| {
-            if !extent.zero {
-                let present = clusters(extent);
-                window.skip_to(present.start);
-                growth_bytes -= window.skip_to(present.end);
-            }
-        })
-        .await?;
-        Ok(growth_bytes)
     }
 
     /// How much data these adjacent layers, newest first, would have as one, in whole clusters.

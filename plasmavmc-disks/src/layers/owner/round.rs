@@ -13,11 +13,11 @@ use plasmavmc_core::disks::{
     Verification,
 };
 use plasmavmc_core::snapshots::seals::SealPurpose;
-use plasmavmc_core::snapshots::{self, scrub};
+use plasmavmc_core::snapshots::{self, scrub, space};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers;
-use plasmavmc_kvm::layers::{LayerChain, LayerError, OpenMerge};
+use plasmavmc_kvm::layers::{LayerChain, OpenMerge};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::storage_daemon::{LocalExport, export_locally};
 use plasmavmc_store::chain::error_chain;
@@ -26,6 +26,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use crate::content::checksums::ChecksumTable;
+use crate::content::overlap::Overlap;
 use crate::layers::checksums::{SealedLayers, remove_unused_tables};
 use crate::layers::seal::seal_chain;
 use crate::layers::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id, open_chains};
@@ -139,7 +140,10 @@ impl<'a> Round<'a> {
             Action::Merge(merge) if merge.checks_lower && !self.check_lower(merge).await? => {
                 return Ok(Outcome::Interrupted);
             }
-            Action::Merge(merge) => self.merge = Some(self.begin_merge(merge).await?),
+            Action::Merge(merge) => match self.begin_merge(merge).await? {
+                None => return Ok(Outcome::Trimmed),
+                merging => self.merge = merging,
+            },
             _ => return self.work_on_files(action).await,
         }
         Ok(Outcome::Done)
@@ -336,32 +340,20 @@ impl<'a> Round<'a> {
         Ok(found)
     }
 
-    /// Until a merge has ended, what the lower layer lacks is in the pool twice.
-    async fn check_merge_space(&self, disk: &Disk, pair: &[VolumeLayer]) -> Result<(), DisksError> {
-        let (paths, [upper, lower]) = (&self.files()?.paths, pair) else {
-            return Err(LayerError::ChainMismatch(disk.name.clone()).into());
-        };
-        let free_bytes = paths.run_io(disk, pool_space).await?.free_bytes;
-        let with_margin = |bytes: u64| bytes + bytes / 4;
-        let mut needed_bytes = with_margin(tokio::fs::metadata(&upper.path).await?.blocks() * 512);
-        if needed_bytes > free_bytes {
-            let tools = self.disks.disk_tools();
-            needed_bytes = with_margin(tools.merge_growth_bytes(disk, &paths.0, [upper, lower]).await?);
+    /// Until a merge has ended, what the lower layer lacks is in the pool twice. If the pool cannot spare that, this
+    /// returns what the lower layer can give up instead.
+    async fn overlap_unless_room(&self, disk: &Disk, pair: [&VolumeLayer; 2]) -> Result<Option<Overlap>, DisksError> {
+        let (paths, upper) = (&self.files()?.paths, pair[0].path.clone());
+        let space = paths.run_io(disk, pool_space).await?;
+        if space::has_room_for_merge(paths.run_io(disk, move |_| layers::cluster_bytes(&upper)).await?, space) {
+            return Ok(None);
         }
-        match disk.own_volume().filter(|_| needed_bytes > free_bytes) {
-            Some(volume) => {
-                let why = format!("needs {} MiB of free space to merge layers", needed_bytes >> 20);
-                Err(DisksError::NoSpace(volume.pool, why))
-            }
-            None => Ok(()),
-        }
+        let overlap = self.disks.disk_tools().overlap(disk, &paths.0, pair).await?;
+        Ok(Some(overlap).filter(|it| !space::has_room_for_merge(it.growth_bytes, space)))
     }
 
     async fn seal(&self, below: &LayerName) -> Result<(), DisksError> {
         let disk = self.disk(&below.disk)?;
-        let layers = self.files()?.paths.layers(disk).await?;
-        self.check_merge_space(disk, layers.get(..2).unwrap_or_default())
-            .await?;
         let open = self.open_disk(disk).await?.ok_or(DisksError::VmInTransition)?;
         seal_chain(
             &open.chain,
@@ -386,13 +378,41 @@ impl<'a> Round<'a> {
         Ok(is_intact.is_some())
     }
 
-    async fn begin_merge(&self, merge: &Merge) -> Result<Merging, DisksError> {
+    /// `None`: there is no room, and the lower layer was trimmed instead.
+    async fn begin_merge(&self, merge: &Merge) -> Result<Option<Merging>, DisksError> {
         let slot = take_slot(&self.disks.owners.merge_slots, merge.urgency)?;
         let (paths, disk) = (&self.files()?.paths, self.disk(&merge.upper.disk)?);
         let layers = paths.layers(disk).await?;
         let is_pair = |pair: &[VolumeLayer]| pair.iter().map(layer_tag).eq([&merge.upper.tag, &merge.lower]);
         let index = 1 + layers.windows(2).position(is_pair).ok_or(DisksError::VmInTransition)?;
-        self.check_merge_space(disk, &layers[index - 1..=index]).await?;
+        let overlap = self
+            .overlap_unless_room(disk, [&layers[index - 1], &layers[index]])
+            .await?;
+        let sealed = self.sealed(&disk.name).await?;
+        let (upper, lower) = (sealed.table(&merge.upper.tag), sealed.table(&merge.lower));
+        let move_checksums = upper.run_io(move |upper| upper.absorb(&lower));
+        if let Some(overlap) = overlap {
+            // Damaged metadata may point to the place of other data.
+            for layer in &layers[index - 1..=index] {
+                if !self
+                    .disks
+                    .disk_tools()
+                    .check_layer(disk, &paths.0, layer.clone())
+                    .await?
+                {
+                    return Err(DisksError::DamagedLayer(layer.path.clone()));
+                }
+            }
+            paths.flush_layers(disk, vec![merge.upper.tag.clone()]).await?;
+            move_checksums.await?;
+            return match (overlap.trim().await, disk.own_volume()) {
+                (Err(error), Some(volume)) => {
+                    let why = format!("has no room to merge layers, and cannot free their old data ({error})");
+                    Err(DisksError::NoSpace(volume.pool, why))
+                }
+                (trimmed, _) => Ok(trimmed.map(|()| None)?),
+            };
+        }
         let open = match self.open_disk(disk).await? {
             Some(open) => open,
             None => {
@@ -405,19 +425,14 @@ impl<'a> Round<'a> {
                 }
             }
         };
-        let sealed = self.sealed(&disk.name).await?;
-        let lower = sealed.table(&merge.lower);
-        sealed
-            .table(&merge.upper.tag)
-            .run_io(move |upper| upper.absorb(&lower))
-            .await?;
-        Ok(Merging {
+        move_checksums.await?;
+        Ok(Some(Merging {
             disk: open,
             layers,
             index,
             job: None,
             _slot: slot,
-        })
+        }))
     }
 
     async fn continue_merge(&mut self, merge: &Merge) -> Result<Outcome, DisksError> {
