@@ -3,8 +3,6 @@
 //! One change at a time, each based on what QEMU has now. The volume of a new disk is created, and added to the status,
 //! before QEMU opens it, as at a start.
 
-use plasmavmc_types::{ReplicaState, ShortName};
-
 use super::HostAction;
 use super::context::PlacedVm;
 use super::input::{FailedDeviceChange, MachinePhase, ObservedMachine};
@@ -21,13 +19,8 @@ pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     if !is_settled || !placed.should_run_here() || placed.has_running_command() || migrates {
         return None;
     }
-    let is_possible = |change: &DeviceChange| match change {
-        // The keeper grows replicated disks, because the replicas must be detached meanwhile.
-        DeviceChange::GrowDisk(_) => placed.context.vm.stored.replicas.is_none(),
-        DeviceChange::AddDisk(name) => needs_volume(placed, change) || !would_bypass_replica(placed, name),
-        // The guest has to execute to release a device.
-        _ => machine.observed == MachinePhase::Running || !change.is_removal(),
-    };
+    // The guest has to execute to release a device.
+    let is_possible = |change: &DeviceChange| machine.observed == MachinePhase::Running || !change.is_removal();
     let changes = spec_diff(placed, machine)?.live.into_iter();
     let changes: Vec<DeviceChange> = changes
         .filter(|change| is_possible(change) && !needs_restart(placed, change))
@@ -124,23 +117,4 @@ fn needs_volume(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
         .and_then(|disk| disk.own_volume());
     let created = placed.status().map(|status| &status.value.volumes);
     volume.is_some_and(|volume| created.is_none_or(|created| !created.contains(&volume)))
-}
-
-/// See [`crate::replicas::record::has_disk_to_add`].
-fn would_bypass_replica(placed: &PlacedVm<'_>, disk: &ShortName) -> bool {
-    let mut replicas = placed
-        .context
-        .vm
-        .stored
-        .replicas
-        .iter()
-        .flat_map(|record| &record.value.replicas);
-    placed
-        .record
-        .value
-        .spec()
-        .writable_disks()
-        .any(|writable| writable.name == *disk)
-        && replicas
-            .any(|(host, replica)| *host != placed.context.snapshot.host && replica.state == ReplicaState::InSync)
 }

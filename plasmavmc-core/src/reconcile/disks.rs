@@ -6,7 +6,7 @@
 //!
 //! Must never: start a VM with volumes that its status does not list; remove any while something of the VM may run.
 
-use plasmavmc_types::{Operation, OperationKind, ReplicaRecord, VmStatus};
+use plasmavmc_types::{Operation, OperationKind, ReplicaRecord, VmStatus, Volume};
 
 use super::context::PlacedVm;
 use super::input::LaunchFailureKind;
@@ -41,10 +41,18 @@ pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction>
         fields.volumes.clone_from(volumes);
     })?;
     let mut write = placed.transaction();
-    // The start resyncs, because a replica may still have the file of a deleted volume with the same name.
+    // A replica creates an empty disk by itself. One that comes with data needs a resync.
+    let mut kept = placed
+        .record
+        .value
+        .spec()
+        .disks
+        .iter()
+        .filter(|it| it.kept_from.is_some());
+    let is_new = |volume: Volume| volumes.contains(&volume) && !status.volumes.contains(&volume);
     if let Some(record) = &placed.context.vm.stored.replicas
         && record.value.clean
-        && !volumes.is_subset(&status.volumes)
+        && kept.any(|disk| disk.own_volume().is_some_and(is_new))
     {
         let vm = placed.context.id;
         let unclean = ReplicaRecord {

@@ -12,7 +12,6 @@ use super::ReplicaSet;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
-use crate::vms::devices::{DeviceChange, SpecDiff};
 use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::visible::is_idle;
 
@@ -222,21 +221,10 @@ pub fn detached_volumes(view: &ClusterView, vm: VmId) -> BTreeSet<Volume> {
         .unwrap_or_default()
 }
 
-/// Whether a new disk waits to be plugged in. The replicas leave the set first, because QEMU would not write it to them.
-pub fn has_disk_to_add(runs: &VmSpec, created: &VmSpec) -> bool {
-    let changes = SpecDiff::between(runs, created).live;
-    created
-        .writable_disks()
-        .any(|disk| changes.contains(&DeviceChange::AddDisk(disk.name.clone())))
-}
-
-/// A disk whose desired size exceeds its size in the running QEMU.
-pub fn disk_to_grow<'a>(runs: &VmSpec, desired: &'a VmSpec) -> Option<&'a Disk> {
-    let is_larger = |disk: &&Disk| {
-        let mut running = runs.writable_disks();
-        running.any(|runs| runs.name == disk.name && runs.size_mb < disk.size_mb)
-    };
-    desired.writable_disks().find(is_larger)
+/// Whether two specifications write to the same files, of the same sizes.
+pub fn have_same_disks(old: &VmSpec, new: &VmSpec) -> bool {
+    let sizes = |spec: &VmSpec| BTreeSet::from_iter(spec.writable_disks().map(|it| (it.name.clone(), it.size_mb)));
+    have_same_files(old, new) && sizes(old) == sizes(new)
 }
 
 /// Why the VM's replicas could not follow a change of its disks to this specification.

@@ -166,6 +166,21 @@ impl VmPaths {
         disk.format == DiskFormat::Qcow2 && self.0.ceph(&disk.location).is_none()
     }
 
+    /// Whether nothing was ever written to a disk, so that it equals any other one that was created from its settings.
+    pub async fn is_empty(&self, disk: &Disk) -> Result<bool, DisksError> {
+        let is_empty = |volume: &Path| Ok(layers::read_chain(volume)?.len() == 1 && layers::is_unwritten(volume)?);
+        Ok(self.has_layers(disk) && self.run_io(disk, is_empty).await?)
+    }
+
+    /// The names of those of these disks that are empty.
+    pub async fn empty_disks(&self, disks: Vec<&Disk>) -> Result<Vec<String>, DisksError> {
+        let mut names = Vec::new();
+        for disk in disks {
+            names.extend(self.is_empty(disk).await?.then(|| disk.name.to_string()));
+        }
+        Ok(names)
+    }
+
     /// Runs blocking I/O on the volume of a disk.
     pub async fn run_io<T: Send + 'static>(
         &self,
@@ -294,7 +309,7 @@ impl DiskManager {
         self.with_view(|view| vm_spec(view, vm))
     }
 
-    fn created_spec(&self, vm: VmId) -> Result<VmSpec, DisksError> {
+    pub(crate) fn created_spec(&self, vm: VmId) -> Result<VmSpec, DisksError> {
         self.with_view(|view| record::created_spec(view.vms.get(&vm)?))
             .ok_or(DisksError::VmInTransition)
     }

@@ -44,12 +44,14 @@ impl DiskManager {
         vm: VmId,
         seal: OperationId,
         hosts: &[HostId],
+        empty_disks: &[String],
     ) -> Result<PreparedReplicas, DisksError> {
         let mut prepared = Vec::new();
         for host in hosts {
             let first = SealReplicaRequest {
                 vm: vm.to_string(),
                 seal: seal.to_string(),
+                empty_disks: empty_disks.to_vec(),
             };
             let mut replica = PeerStream::open(self, *host, first, |mut client, requests| async move {
                 client.seal_replica_layers(requests).await
@@ -131,6 +133,10 @@ impl DiskManager {
         let qemu_img = &self.context.qemu_img;
         let mut chains = Vec::new();
         for disk in layered_disks(&spec) {
+            if request.empty_disks.contains(&disk.name.to_string()) && !paths.is_empty(disk).await? {
+                let why = format!("disk {} is new, but the replica has an older file of it", disk.name);
+                return Err(DisksError::Peer(why));
+            }
             match self.replica_chain(vm, &spec, &paths, disk).await? {
                 Some(chain) => chains.push(chain),
                 None if is_clean => seal_offline(qemu_img, &disk.name, &paths.volume(disk)?, &tag).await?,

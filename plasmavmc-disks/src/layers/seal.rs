@@ -253,7 +253,10 @@ impl Sealer<'_> {
                 .await
                 .map(Ok),
             (SealStep::PrepareReplicas, _) => {
-                let prepared = disks.prepare_replicas(vm, seal.id, seal.replicas()).await;
+                // The disks of a running VM were compared when QEMU opened them.
+                let unused = self.sealed.iter().filter(|_| seal.is_off).collect();
+                let empty_disks = self.paths.empty_disks(unused).await?;
+                let prepared = disks.prepare_replicas(vm, seal.id, seal.replicas(), &empty_disks).await;
                 Ok(prepared.map(|prepared| self.replicas = Some(prepared)))
             }
             (SealStep::SealOffline, _) => {

@@ -24,14 +24,14 @@ use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, StallWatch};
 use plasmavmc_proto::node::OpenReplicaResponse;
-use plasmavmc_types::{FileKind, HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume, is_tag};
+use plasmavmc_types::{Disk, FileKind, HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume, is_tag};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{ExportRequest, KeeperDeps, KeeperError, run_blocking};
 use crate::context::StorageError;
 use crate::firmware::FirmwareFiles;
-use crate::layers::DisksError;
+use crate::layers::{DisksError, VmPaths};
 use crate::pools::identity::{PoolError, replace_synced};
 use crate::pools::{remove_vm_files_in, replica_meta_dir};
 
@@ -179,6 +179,9 @@ impl ReplicaFiles {
     pub async fn remove_detached(&self, on_primary: &[String]) -> Result<(), KeeperError> {
         let mut stale = self.detached_files().await?;
         stale.retain(|volume, _| on_primary.contains(volume));
+        if !stale.is_empty() {
+            storage_daemon::close_replicas(|file| stale.values().any(|path| path == file)).await?;
+        }
         run_blocking(move || {
             Ok(stale
                 .values()
@@ -360,29 +363,41 @@ impl ReplicaFiles {
         name: &ReplicaName,
     ) -> Result<OpenReplicaResponse, KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
-        self.check_space(&BTreeMap::new()).await?;
-        for disk in &request.disks(&self.spec) {
-            storage_daemon::grow(&self.deps.context.qemu_img, disk, &self.placed).await?;
+        // Its QEMU may be writing to these files again.
+        if request.responses.is_closed() {
+            return Err(KeeperError::Peer("the caller has gone".to_owned()));
         }
-        self.export(request, name, &self.placed).await
+        self.remove_detached(&request.detached_volumes).await?;
+        let (paths, mut disks) = (VmPaths(self.placed.clone()), Vec::new());
+        for disk in request.disks(&self.spec) {
+            if !request.empty_disks.contains(&disk.name.to_string()) || paths.is_empty(&disk).await? {
+                self.check_space(&BTreeMap::new()).await?;
+                storage_daemon::grow(&self.deps.context.qemu_img, &disk, &self.placed).await?;
+                disks.push(disk);
+            }
+        }
+        self.export(request, name, &self.placed, &disks).await
     }
 
-    /// Starts the storage daemons for these files. The caller holds the VM's lock.
+    /// Starts the storage daemons for these disks. The caller holds the VM's lock.
     pub async fn export(
         &self,
         request: &ExportRequest,
         name: &ReplicaName,
         placed: &VmResources,
+        disks: &[Disk],
     ) -> Result<OpenReplicaResponse, KeeperError> {
-        let key = request.key;
-        self.run_blocking(move |files| Ok(key.write(&files.meta_dir)?)).await?;
+        if !request.is_disk_change {
+            let key = request.key;
+            self.run_blocking(move |files| Ok(key.write(&files.meta_dir)?)).await?;
+        }
         let listener = ReplicaListener {
             address: self.listen_address().await?,
             ports: self.deps.context.replica_ports.clone(),
             admitted: request.primary_addresses.clone(),
         };
         let mut response = OpenReplicaResponse::default();
-        for disk in &request.disks(&self.spec) {
+        for disk in disks {
             let address = storage_daemon::export_replica(ReplicaExportParams {
                 disk,
                 placed,

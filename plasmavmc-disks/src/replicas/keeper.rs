@@ -29,6 +29,7 @@ use tonic::Status;
 
 use super::discard::discard_if_due;
 use super::files::ReplicaFiles;
+use super::hotplug::DiskChange;
 use super::join::Joins;
 use super::primary::{PrimaryReplicator, can_pause_guest};
 use super::receive::LayerReceiver;
@@ -50,6 +51,7 @@ pub(super) struct Keeper {
     shared: Arc<KeeperShared>,
     pending_start: Option<oneshot::Sender<Result<bool, String>>>,
     pending_open: Option<ExportRequest>,
+    pending_change: Option<DiskChange>,
     /// The numbers of the exports that may be open. `None`: not looked for yet.
     exports: Option<BTreeSet<ReplicaEpoch>>,
     primary: Option<PrimaryReplicator>,
@@ -63,8 +65,6 @@ pub(super) struct Keeper {
     flushed_at: Option<ReplicaEpoch>,
     /// The position of the last firmware state in the order of requests.
     firmware_version: (u64, u64),
-    /// The replicas still have that disk open. A resync closes and removes it.
-    has_unplugged_disk: bool,
     /// Whether the replicas have the firmware state of the stopped VM.
     is_firmware_sent: bool,
 }
@@ -85,6 +85,7 @@ impl Keeper {
             shared,
             pending_start: None,
             pending_open: None,
+            pending_change: None,
             exports: None,
             primary: None,
             offline_joins: Joins::default(),
@@ -92,7 +93,6 @@ impl Keeper {
             is_commit_known: false,
             flushed_at: None,
             firmware_version: (0, 0),
-            has_unplugged_disk: false,
             is_firmware_sent: false,
         }
     }
@@ -109,6 +109,8 @@ impl Keeper {
                 failures = 0;
             }
             failures = if stepped.is_ok() { 0 } else { failures + 1 };
+            // Its sender holds the VM's lock, so it must not wait.
+            self.pending_change.take_if(|_| !matches!(stepped, Ok(true)));
             let due = match stepped {
                 Ok(true) => Some(Instant::now()),
                 Ok(false) => {
@@ -135,6 +137,7 @@ impl Keeper {
             match request {
                 Some(KeeperRequest::Start(answer)) => self.pending_start = Some(answer),
                 Some(KeeperRequest::ExportRequest(open)) => self.pending_open = Some(open),
+                Some(KeeperRequest::ChangeDisk(change)) => self.pending_change = Some(*change),
                 Some(KeeperRequest::StoreFirmware(request, answer)) => {
                     drop(answer.send(self.store_firmware(request).await))
                 }
@@ -269,7 +272,6 @@ impl Keeper {
         let is_stale =
             |running: &mut PrimaryReplicator| replica_set.is_none() || !running.matches_machine(machine.as_ref());
         if let Some(running) = self.primary.take_if(is_stale) {
-            self.has_unplugged_disk = running.has_unplugged_disk();
             running.close().await;
         }
         let is_primary = replica_set.is_some_and(|set| set.primary() == self.deps.host && !set.is_deleted());
@@ -475,7 +477,11 @@ impl Keeper {
         };
         self.stop_receiver().await;
         self.exports = None;
-        let stamped = self.stamps.increment_all(&files.spec).await;
+        // A guest may be waiting for a change of its disk.
+        let stamped = match self.pending_open.as_ref().is_some_and(|open| open.is_disk_change) {
+            true => Ok(()),
+            false => self.stamps.increment_all(&files.spec).await,
+        };
         // In a pool without a free block, a resync does not even begin.
         if matches!(&stamped, Err(KeeperError::Io(error)) if error.kind() == ErrorKind::StorageFull)
             && let Some(open) = &self.pending_open
@@ -653,9 +659,7 @@ impl Keeper {
             Some(running) => running,
             None => PrimaryReplicator::connect(&self.deps, &self.shared, replica_set, machine).await?,
         };
-        if std::mem::take(&mut self.has_unplugged_disk) {
-            running.drop_members();
-        }
+        running.has_disk_change = self.pending_change.is_some();
         let stepped = self.reconcile_primary(&mut running, replica_set, boot).await;
         self.primary = Some(running);
         stepped
@@ -711,7 +715,8 @@ impl Keeper {
                 return Ok(false);
             }
             None => {
-                if running.grow_disk(replica_set).await? {
+                if let Some(change) = self.pending_change.take().filter(|it| !it.answer.is_closed()) {
+                    self.pending_change = running.change_disk(replica_set, change).await?;
                     return Ok(true);
                 }
                 running.clean_up_detached().await?;

@@ -5,6 +5,7 @@
 //!   keeper   the task: the record, requests, and commits
 //!   files    the files of the copy, and the programs that write them for another host
 //!   primary  on the VM's host: which replicas its QEMU writes to
+//!   hotplug  adds, grows and removes a disk on all replicas
 //!   join     the resync in progress, and the backoff after failures
 //!   resync   sends the layers that a replica lacks
 //!   receive  receives them
@@ -17,6 +18,7 @@
 
 mod discard;
 mod files;
+mod hotplug;
 mod join;
 mod keeper;
 mod primary;
@@ -143,6 +145,7 @@ enum KeeperRequest {
     /// QEMU is about to be started. The answer says whether with replicated disks, or why it has to wait.
     Start(oneshot::Sender<Result<bool, String>>),
     ExportRequest(ExportRequest),
+    ChangeDisk(Box<hotplug::DiskChange>),
     StoreFirmware(StoreFirmwareStateRequest, oneshot::Sender<Result<(), KeeperError>>),
 }
 
@@ -157,6 +160,9 @@ struct ExportRequest {
     detached_volumes: Vec<String>,
     /// See [`discard::measure_disks`].
     whole_bytes: BTreeMap<String, u64>,
+    empty_disks: Vec<String>,
+    /// The export stays open, and only some disks change.
+    is_disk_change: bool,
     /// The further requests of a resync. `None`: the replica is in sync.
     resync: Option<Box<Streaming<SyncReplicaRequest>>>,
     responses: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
@@ -169,7 +175,8 @@ impl ExportRequest {
             size_mb: self.sizes_mb.get(disk.name.as_str()).copied().unwrap_or(disk.size_mb),
             ..disk.clone()
         };
-        spec.writable_disks().map(sized).collect()
+        let is_meant = |disk: &&Disk| !self.is_disk_change || self.sizes_mb.contains_key(disk.name.as_str());
+        spec.writable_disks().filter(is_meant).map(sized).collect()
     }
 }
 
@@ -402,6 +409,8 @@ impl Keepers {
             sizes_mb: request.sizes_mb,
             detached_volumes: request.detached_volumes,
             whole_bytes: request.whole_bytes,
+            empty_disks: request.empty_disks,
+            is_disk_change: request.is_disk_change,
             resync: resync.map(Box::new),
             responses,
         };

@@ -21,6 +21,7 @@ use plasmavmc_types::{Disk, HaPolicy, HostId, PauseCause, QemuRunState, ReplicaE
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout};
 
+use super::hotplug::{self, DiskChange};
 use super::join::{BackgroundResult, Join, Joins};
 use super::resync::{AttachRequest, ResyncSource, ResyncTarget, replica_name};
 use super::{KeeperDeps, KeeperError, KeeperShared};
@@ -49,8 +50,8 @@ pub(super) struct PrimaryReplicator {
     replication: Replication,
     /// As QEMU has it.
     spec: Arc<VmSpec>,
-    /// A disk that could not grow to this size, and why. This must not keep the replica from rejoining.
-    failed_resize: Option<(Disk, String)>,
+    /// The keeper has a [`DiskChange`] to make.
+    pub has_disk_change: bool,
     /// QEMU's disks are not those that a replica would open.
     has_pending_disks: bool,
     stall_timeout: Duration,
@@ -66,6 +67,7 @@ pub(super) struct PrimaryReplicator {
     has_failed_disk: Arc<AtomicBool>,
     _disk_watcher: BackgroundResult<()>,
     takeover: BackgroundResult<()>,
+    _volume_remover: BackgroundResult<()>,
     /// A guest that a failed write has paused is resumed from this time on. Without replicas, only once after a change:
     /// the error is that of the own disk then.
     retry_at: Option<Instant>,
@@ -107,8 +109,12 @@ impl PrimaryReplicator {
                 shared,
                 super::files::take_over(Arc::clone(deps), replica_set.vm, Arc::clone(&spec)),
             ),
+            _volume_remover: BackgroundResult::spawn(
+                shared,
+                hotplug::remove_detached_volumes(Arc::clone(deps), replica_set.vm, Arc::clone(&spec)),
+            ),
             spec,
-            failed_resize: None,
+            has_disk_change: false,
             has_pending_disks: false,
             stall_timeout: Duration::from_millis(MAX_MISSED_HEARTBEATS * replica_set.view.timings().heartbeat_ms),
             members: BTreeMap::new(),
@@ -154,19 +160,14 @@ impl PrimaryReplicator {
     /// Whether this is still about that machine and its disks. Otherwise the keeper connects anew.
     pub fn matches_machine(&self, machine: Option<&Machine>) -> bool {
         let now = Arc::clone(&self.machine.state().borrow().spec);
-        let has_same_disks =
-            record::have_same_files(&self.spec, &now) && record::disk_to_grow(&self.spec, &now).is_none();
+        let has_same_disks = record::have_same_disks(&self.spec, &now);
         machine.is_some_and(|machine| machine.key() == self.machine.key())
             && !self.replication.is_closed()
             && has_same_disks
     }
 
-    pub fn has_unplugged_disk(&self) -> bool {
-        self.machine.state().borrow().spec.writable_disks().count() < self.spec.writable_disks().count()
-    }
-
     /// Lets all replicas leave the set, and resync.
-    pub fn drop_members(&mut self) {
+    fn drop_members(&mut self) {
         self.members.values_mut().for_each(|member| member.watch = None);
     }
 
@@ -190,9 +191,7 @@ impl PrimaryReplicator {
                     .to_owned(),
             );
         }
-        self.joins
-            .failure_message()
-            .or_else(|| self.failed_resize.as_ref().map(|(_, why)| why.clone()))
+        self.joins.failure_message()
     }
 
     fn replica_names(&self) -> Vec<ReplicaName> {
@@ -221,16 +220,14 @@ impl PrimaryReplicator {
 
     /// The hosts that cannot begin or finish a join now.
     pub fn ineligible_hosts(&self, replica_set: &ReplicaSet<'_>) -> BTreeSet<HostId> {
-        if self.can_join(replica_set) {
+        if self.can_join() {
             return self.joins.waiting_hosts();
         }
         replica_set.replicas.value.replicas.keys().copied().collect()
     }
 
-    fn can_join(&self, replica_set: &ReplicaSet<'_>) -> bool {
-        can_pause_guest(&self.machine.state().borrow())
-            && !self.has_pending_disks
-            && self.disk_to_grow(replica_set).is_none()
+    fn can_join(&self) -> bool {
+        can_pause_guest(&self.machine.state().borrow()) && !self.has_pending_disks && !self.has_disk_change
     }
 
     /// Starts the checkpoint before a migration, and returns whether it has ended.
@@ -248,52 +245,87 @@ impl PrimaryReplicator {
             .is_some()
     }
 
-    /// The disk that is to grow now.
-    fn disk_to_grow<'a>(&self, replica_set: &ReplicaSet<'a>) -> Option<&'a Disk> {
-        let is_refused = |disk: &Disk| self.failed_resize.as_ref().is_some_and(|(refused, _)| refused == disk);
-        let disk = record::disk_to_grow(&self.spec, replica_set.spec()?).filter(|disk| !is_refused(disk));
-        disk.filter(|_| can_pause_guest(&self.machine.state().borrow()))
-    }
-
-    /// Takes the next step to grow a disk, if there is one. QEMU does not resize a disk that has replicas: they leave,
-    /// and grow when they join again.
-    pub async fn grow_disk(&mut self, replica_set: &ReplicaSet<'_>) -> Result<bool, KeeperError> {
-        let Some(disk) = self.disk_to_grow(replica_set) else {
-            return Ok(false);
-        };
+    /// Adds or grows a disk. The change is returned if replicas have to leave first.
+    pub async fn change_disk(
+        &mut self,
+        replica_set: &ReplicaSet<'_>,
+        change: DiskChange,
+    ) -> Result<Option<DiskChange>, KeeperError> {
+        let is_new = matches!(change.command, HotplugCommand::AddDisk { .. });
+        let mut has_leaving = self.joins.resync().is_some();
         self.end_join(None);
-        if !self.members.is_empty() {
-            self.drop_members();
-            return Ok(true);
+        for member in self.members.values_mut() {
+            if is_new && !change.exports.contains_key(&member.name) {
+                (member.watch, has_leaving) = (None, true);
+            }
+        }
+        if has_leaving {
+            return Ok(Some(change));
         }
         self.clean_up_detached().await?;
-        let (name, size_mb) = (disk.name.clone(), disk.size_mb);
-        self.failed_resize = match self
-            .machine
-            .change_devices(HotplugCommand::ResizeDisk { name, size_mb })
-            .await
-        {
-            Ok(()) => None,
-            Err(error @ (MachineError::Busy { .. } | MachineError::InvalidState { .. })) => return Err(error.into()),
-            Err(error) => {
-                let why = format!(
-                    "disk {} cannot be resized until the next start: {}",
-                    disk.name,
-                    error_chain(&error)
-                );
-                Some((disk.clone(), why))
+        let DiskChange {
+            command,
+            disk,
+            exports,
+            answer,
+        } = change;
+        let changed = match command {
+            command if self.members.is_empty() => self.machine.change_devices(command).await,
+            HotplugCommand::AddDisk {
+                disk: added, images, ..
+            } => {
+                let replicas = self.replica_names();
+                // An earlier try may have left its connections.
+                self.replication.disconnect_disk(&disk, &replicas).await?;
+                for (name, address) in exports.iter().filter(|(name, _)| replicas.contains(name)) {
+                    self.replication.connect_disk(name, &disk, *address).await?;
+                }
+                let command = HotplugCommand::AddDisk {
+                    disk: added,
+                    images,
+                    replicas,
+                };
+                self.machine.change_devices(command).await
+            }
+            command => {
+                let _delays_pause = self.machine.inhibit_user_pause().await;
+                let grown = self.grow_disk(replica_set, &disk, command).await;
+                grown.map_err(|error| self.on_change_failed(error))?
             }
         };
-        Ok(true)
+        // The caller may have given up. It then finds the disk as it is.
+        let _ = answer.send(changed);
+        Ok(None)
+    }
+
+    /// Neither QEMU nor a storage daemon resizes a disk that is connected to the other. The guest stays paused.
+    async fn grow_disk(
+        &mut self,
+        replica_set: &ReplicaSet<'_>,
+        disk: &Disk,
+        resize: HotplugCommand,
+    ) -> Result<Result<(), MachineError>, KeeperError> {
+        let names = self.replica_names();
+        self.replication.block_writes(disk, &names).await?;
+        // Their storage daemons are about to end.
+        self.drop_members();
+        self.replication.disconnect_disk(disk, &names).await?;
+        let resized = self.machine.change_devices(resize).await;
+        let spec = Arc::clone(&self.machine.state().borrow().spec);
+        let disk = spec.disks.iter().find(|it| it.name == disk.name).unwrap_or(disk);
+        for (host, replica) in Vec::from_iter(replica_set.set_members_except(self.deps.host)) {
+            let target = ResyncTarget::new(&self.deps, replica_set, &spec, host, replica.export)?;
+            let address = hotplug::grow_replica(&self.deps, &target, disk).await?;
+            self.replication.connect_disk(&target.name, disk, address).await?;
+            self.add_member(host, target.name);
+        }
+        self.replication.retain_replicas(&names).await?;
+        Ok(resized)
     }
 
     pub fn observe_qemu(&mut self, replica_set: &ReplicaSet<'_>) -> primary::PrimaryQemu {
         if let Some(created) = replica_set.created_spec() {
             self.has_pending_disks = !record::have_same_files(&self.spec, &created);
-            if record::has_disk_to_add(&self.spec, &created) {
-                self.drop_members();
-                self.end_join(None);
-            }
         }
         self.update_join(replica_set);
         self.migration_checkpoint
@@ -338,7 +370,7 @@ impl PrimaryReplicator {
         if self.attach_request.as_ref().is_some_and(|request| !request.is_empty()) {
             self.joins.set_phase(ResyncPhase::Prepared);
             // The request holds the lock of the disks, so it must not wait.
-            if !self.can_join(replica_set) {
+            if !self.can_join() {
                 self.end_join(None);
             }
         }

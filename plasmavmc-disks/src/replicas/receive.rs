@@ -164,7 +164,8 @@ impl LayerReceiver {
             Step::ExportOverlays(seal) => {
                 self.is_exported = true;
                 let placed = self.create_overlays(parse_id(&seal)?).await?;
-                response = self.files.export(&self.request, &self.name, &placed).await?;
+                let disks = self.request.disks(&self.files.spec);
+                response = self.files.export(&self.request, &self.name, &placed, &disks).await?;
             }
             Step::Activate(seal) => self.activate(parse_id(&seal)?).await?,
         }

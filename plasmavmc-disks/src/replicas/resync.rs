@@ -119,7 +119,7 @@ impl ResyncTarget {
         })
     }
 
-    fn open_request(&self) -> OpenReplicaRequest {
+    pub fn open_request(&self) -> OpenReplicaRequest {
         let disks = self.spec.writable_disks();
         let replica = self.deps.cache.read(|view| view.port_report(self.host)?.replica_probe);
         // Without a route, QEMU's connection fails and reports it.
@@ -130,9 +130,9 @@ impl ResyncTarget {
             export: self.export.get(),
             revision: self.deps.cache.read(|view| view.revision),
             key: self.key.0.to_vec(),
-            detached_volumes: Vec::new(),
             whole_bytes: self.whole_bytes.clone(),
             sizes_mb: disks.map(|disk| (disk.name.to_string(), disk.size_mb)).collect(),
+            ..OpenReplicaRequest::default()
         }
     }
 
@@ -149,13 +149,22 @@ impl ResyncTarget {
 
     /// Connects QEMU to a replica that needs no resync.
     pub async fn connect(&self, replication: &Replication) -> Result<(), KeeperError> {
-        let request = self.open_request();
+        let paths = self.deps.disks.vm_paths(self.vm, &self.spec).await?;
+        let request = OpenReplicaRequest {
+            empty_disks: paths.empty_disks(layered_disks(&self.spec)).await?,
+            ..self.open_request()
+        };
+        let response = self.open(request).await?;
+        Ok(replication.attach_replica(&self.endpoint(&response)).await?)
+    }
+
+    /// Sends a request to a replica that is in sync.
+    pub async fn open(&self, request: OpenReplicaRequest) -> Result<OpenReplicaResponse, KeeperError> {
         let opened = self.deps.disks.call_host(
             self.host,
             |mut client| async move { client.open_replica(request).await },
         );
-        let response = next_message(&mut opened.await?, RESPONSE_TIMEOUT).await?;
-        Ok(replication.attach_replica(&self.endpoint(&response)).await?)
+        Ok(next_message(&mut opened.await?, RESPONSE_TIMEOUT).await?)
     }
 
     /// Waits until no merge runs, without cancelling it. A merge that stalls ends by itself.

@@ -13,9 +13,10 @@ use super::error::MachineError;
 use super::timeouts;
 use crate::argv::{
     HotplugKind, ResolvedImage, disk_device_id, disk_node_names, drive_node, netdev_id, nic_device_id, plug_disk,
-    plug_nic,
+    plug_nic, top_node,
 };
 use crate::qmp::{EventsError, Qmp};
+use crate::replicas::{ReplicaName, replicated_top_nodes};
 use crate::runtime::{RuntimeDirectory, StartRecord};
 
 const MIB: u64 = 1024 * 1024;
@@ -60,9 +61,10 @@ pub async fn add_disk(
     editor: &mut RecordEditor,
     disk: Disk,
     images: Vec<ResolvedImage>,
+    replicas: &[ReplicaName],
 ) -> Result<(), MachineError> {
     let before = editor.record.clone();
-    let added = try_add_disk(qmp, editor, disk, images).await;
+    let added = try_add_disk(qmp, editor, disk, images, replicas).await;
     editor.revert_on_error(before, added)
 }
 
@@ -71,6 +73,7 @@ async fn try_add_disk(
     editor: &mut RecordEditor,
     disk: Disk,
     images: Vec<ResolvedImage>,
+    replicas: &[ReplicaName],
 ) -> Result<(), MachineError> {
     check_name_unused(&editor.record.spec, &disk.name)?;
     let record = &mut editor.record;
@@ -81,7 +84,11 @@ async fn try_add_disk(
         .images
         .retain(|old| !images.iter().any(|new| new.location == old.location));
     record.placed.images.extend(images);
-    let plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
+    let mut plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
+    if !replicas.is_empty() {
+        plug.nodes.retain(|node| node["node-name"] != top_node(&disk.name));
+        plug.nodes.extend(replicated_top_nodes(&disk, replicas));
+    }
     editor.update_spec(|fields| fields.disks.push(disk.clone()))?;
     crate::cgroups::update_limit(editor.record.id, &editor.record.spec);
     let added = async {

@@ -114,7 +114,9 @@ async fn change_devices(
         share_ceph_configs(&context.channels.directory, images)?;
     }
     match plug {
-        HotplugCommand::AddDisk { disk, images } => limits::add_disk_with_limits(qmp()?, editor, disk, images).await,
+        HotplugCommand::AddDisk { disk, images, replicas } => {
+            limits::add_disk_with_limits(qmp()?, editor, disk, images, &replicas).await
+        }
         HotplugCommand::RemoveDisk { name } => devices::remove_disk(qmp()?, editor, &name).await,
         HotplugCommand::AddNic { nic, taps } => devices::add_nic(qmp()?, editor, nic, taps).await,
         HotplugCommand::RemoveNic { name } => devices::remove_nic(qmp()?, editor, &name).await,

@@ -63,6 +63,8 @@ pub enum HotplugCommand {
     AddDisk {
         disk: Disk,
         images: Vec<ResolvedImage>,
+        /// They get every write from the first one on. QEMU is connected to them already.
+        replicas: Vec<crate::replicas::ReplicaName>,
     },
     RemoveDisk {
         name: ShortName,

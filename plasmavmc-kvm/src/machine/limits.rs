@@ -12,6 +12,7 @@ use super::devices::{self, RecordEditor};
 use super::error::MachineError;
 use crate::argv::{ResolvedImage, disk_device_id};
 use crate::qmp::Qmp;
+use crate::replicas::ReplicaName;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -29,13 +30,14 @@ pub async fn add_disk_with_limits(
     editor: &mut RecordEditor,
     disk: Disk,
     images: Vec<ResolvedImage>,
+    replicas: &[ReplicaName],
 ) -> Result<(), MachineError> {
     let unlimited = Disk {
         iops: None,
         bandwidth_mb: None,
         ..disk.clone()
     };
-    devices::add_disk(qmp, editor, unlimited, images).await?;
+    devices::add_disk(qmp, editor, unlimited, images, replicas).await?;
     match disk.is_throttled() {
         true => limit_disk(qmp, editor, &disk).await,
         false => Ok(()),

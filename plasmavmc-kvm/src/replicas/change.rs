@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::graph::BlockGraph;
 use super::replica::{
-    ReplicaName, failing_node, is_replica, placeholder_node, quorum_node, quorum_options, temporary_child_node,
+    ReplicaName, failing_node, gate_node, gate_options, is_replica, placeholder_node, quorum_node, quorum_options,
+    temporary_child_node,
 };
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::{disk_node, top_node_options};
@@ -50,6 +51,25 @@ impl Replication {
         let plans = self.plan_quorum_change(staying).await?;
         self.halt_guest().await?;
         self.execute_plans(plans).await
+    }
+
+    /// Pauses the guest, flushes a disk and its replicas, and takes them out, so that they stay identical. The disk can
+    /// be resized then. Writes to it fail until [`Replication::retain_replicas`].
+    pub async fn block_writes(&self, disk: &Disk, members: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.check_quorum_members(members).await?;
+        let size_bytes = self.query_block_nodes().await?.virtual_size(&disk_node(&disk.name));
+        let hold = temporary_child_node(disk);
+        let commands = vec![
+            ("blockdev-add", failing_node(&hold, size_bytes)),
+            // This flushes all members, and fails if one of them cannot.
+            set_top_child(disk, &hold),
+            blockdev_del_command(&quorum_node(disk)),
+            ("blockdev-add", gate_options(disk)),
+            set_top_child(disk, &gate_node(disk)),
+            blockdev_del_command(&hold),
+        ];
+        self.halt_guest().await?;
+        self.execute_plans(vec![commands]).await
     }
 
     /// Pauses a guest that executes. The mark tells the next server that no user has asked for this.
@@ -237,9 +257,10 @@ fn plan_disk_quorum(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: 
     // A quorum node accepts only children that nobody else writes to.
     add_failing(&mut commands, &hold);
     commands.push(set_top_child(disk, &hold));
-    if graph.has_node(&set) {
-        commands.push(blockdev_del_command(&set));
-    }
+    let old = [set.clone(), gate_node(disk)]
+        .into_iter()
+        .filter(|node| graph.has_node(node));
+    commands.extend(old.map(|node| blockdev_del_command(&node)));
     commands.extend(placeholders.iter().map(|stand_in| blockdev_del_command(stand_in)));
     if replicas.is_empty() {
         commands.push(set_top_child(disk, &disk_node(&disk.name)));

@@ -6,6 +6,9 @@
 //!                         +--> replica --NBD--> the program of QEMU's that has the file open on another host
 //!
 //!   attach_replica -> add_replica -> resume_guest ... retain_replicas -> detach_replicas
+//!
+//!   a disk is added   connect_disk -> it is plugged in with its replicas
+//!   a disk grows      block_writes -> both sides grow -> connect_disk -> retain_replicas -> resume_guest
 //! ```
 //! A write or flush of the guest succeeds only when the disk and all replicas have it. If one fails, QEMU pauses the
 //! guest and keeps its requests. They are retried when the guest resumes: by then the caller has recorded that the
@@ -39,9 +42,8 @@ use crate::qmp::{ConnectError, Qmp, QmpError, connect_oob};
 use graph::BlockGraph;
 
 pub use key::ReplicaKey;
-pub(crate) use replica::failing_node;
-pub(crate) use replica::replication_nodes;
 pub use replica::{ReplicaEndpoint, ReplicaName};
+pub(crate) use replica::{failing_node, replicated_top_nodes, replication_nodes};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {

@@ -8,7 +8,7 @@ use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 
 use super::ReplicaKey;
-use crate::argv::{disk_node, fnv1a_hash, node_key};
+use crate::argv::{disk_node, fnv1a_hash, node_key, top_node_options};
 
 /// As many digits as fit into the name of a block node.
 const SHORT_HASH_BITS: u32 = 36;
@@ -68,18 +68,18 @@ pub struct ReplicaEndpoint {
     pub key: ReplicaKey,
 }
 
-impl ReplicaEndpoint {
+impl ReplicaName {
     pub(super) fn blockdev_options(&self, disk: &Disk, address: SocketAddr) -> Value {
         json!({
             "driver": "nbd",
-            "node-name": self.name.node_name(disk),
+            "node-name": self.node_name(disk),
             "server": { "type": "inet", "host": address.ip().to_string(), "port": address.port().to_string() },
-            "export": self.name.export_name(&disk.name),
+            "export": self.export_name(&disk.name),
             // A lost connection is an error at once: what was not flushed may be gone. QEMU still tries to reconnect
             // at the next request, until the connection is cut with `yank`.
             "reconnect-delay": 0,
             "discard": "unmap",
-            "tls-creds": self.name.tls_creds_id(),
+            "tls-creds": self.tls_creds_id(),
         })
     }
 }
@@ -99,16 +99,39 @@ pub(super) fn quorum_options(disk: &Disk, replicas: &[String]) -> Value {
     })
 }
 
+/// The quorum node and the top node of a disk that has these replicas from the beginning.
+pub(crate) fn replicated_top_nodes(disk: &Disk, replicas: &[ReplicaName]) -> [Value; 2] {
+    let replicas = Vec::from_iter(replicas.iter().map(|name| name.node_name(disk)));
+    [
+        quorum_options(disk, &replicas),
+        top_node_options(disk, &quorum_node(disk)),
+    ]
+}
+
 /// A node that fails every read and write, so that the guest pauses again if it resumes too early.
 pub fn failing_node(name: &str, size_bytes: u64) -> Value {
-    let rule = |kind: &str| json!({ "event": "none", "iotype": kind, "errno": 5 });
-    let errors = ["read", "write", "write-zeroes", "discard"].map(rule);
-    json!({
-        "driver": "blkdebug",
-        "node-name": name,
-        "image": { "driver": "null-co", "size": size_bytes },
-        "inject-error": errors,
-    })
+    let image = json!({ "driver": "null-co", "size": size_bytes });
+    failing_filter(name, image, &["read", "write", "write-zeroes", "discard"])
+}
+
+/// The same for writes alone. Reads and a resize reach the disk.
+pub(super) fn gate_options(disk: &Disk) -> Value {
+    failing_filter(
+        &gate_node(disk),
+        disk_node(&disk.name).into(),
+        &["write", "write-zeroes", "discard"],
+    )
+}
+
+fn failing_filter(name: &str, image: Value, requests: &[&str]) -> Value {
+    let rule = |kind: &&str| json!({ "event": "none", "iotype": kind, "errno": 5 });
+    let errors = Vec::from_iter(requests.iter().map(rule));
+    json!({ "driver": "blkdebug", "node-name": name, "image": image, "inject-error": errors })
+}
+
+/// The child of the top node while a disk grows.
+pub(super) fn gate_node(disk: &Disk) -> String {
+    format!("gate-{}", node_key(&disk.name))
 }
 
 pub(super) fn quorum_node(disk: &Disk) -> String {

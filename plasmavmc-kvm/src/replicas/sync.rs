@@ -112,15 +112,7 @@ impl Replication {
                 .disks
                 .get(&disk.name)
                 .ok_or_else(|| ReplicationError::NotExported(disk.name.clone()))?;
-            // QEMU does nothing else while it connects.
-            probe_nbd(*address, COMMAND_TIMEOUT)
-                .await
-                .map_err(|problem| ReplicationError::Unreachable {
-                    address: *address,
-                    problem: problem.to_string(),
-                })?;
-            let options = replica.blockdev_options(disk, *address);
-            self.qmp.execute("blockdev-add", options).await?;
+            self.connect_disk(&replica.name, disk, *address).await?;
         }
         let nodes = self.query_block_nodes().await?;
         for disk in &self.disks {
@@ -137,14 +129,48 @@ impl Replication {
         Ok(())
     }
 
+    /// Connects one disk to a replica whose key QEMU has.
+    pub async fn connect_disk(
+        &self,
+        name: &ReplicaName,
+        disk: &Disk,
+        address: SocketAddr,
+    ) -> Result<(), ReplicationError> {
+        // QEMU does nothing else while it connects.
+        probe_nbd(address, COMMAND_TIMEOUT)
+            .await
+            .map_err(|problem| ReplicationError::Unreachable {
+                address,
+                problem: problem.to_string(),
+            })?;
+        self.qmp
+            .execute("blockdev-add", name.blockdev_options(disk, address))
+            .await?;
+        Ok(())
+    }
+
+    /// Ends the connections of a disk that has no quorum node.
+    pub async fn disconnect_disk(&self, disk: &Disk, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+        let nodes = Vec::from_iter(replicas.iter().map(|name| name.node_name(disk)));
+        self.yank_nodes(&nodes).await?;
+        self.delete_replica_nodes(disk, replicas).await
+    }
+
+    async fn delete_replica_nodes(&self, disk: &Disk, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+        for name in replicas {
+            let node = json!({ "node-name": name.node_name(disk) });
+            ignore_refusal(self.execute_qmp("blockdev-del", node).await)?;
+        }
+        Ok(())
+    }
+
     /// Detaches replicas that are not quorum members: ends their connections.
     pub async fn detach_replicas(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.disconnect_replicas(replicas).await?;
+        for disk in &self.disks {
+            self.delete_replica_nodes(disk, replicas).await?;
+        }
         for name in replicas {
-            for disk in &self.disks {
-                let node = json!({ "node-name": name.node_name(disk) });
-                ignore_refusal(self.execute_qmp("blockdev-del", node).await)?;
-            }
             ignore_refusal(
                 self.execute_qmp("object-del", json!({ "id": name.tls_creds_id() }))
                     .await,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use plasmavmc_core::reconcile::{FailedDeviceChange, HostAction, HostSnapshot, LaunchFailureKind, MachineActivity};
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
+use plasmavmc_disks::replicas::Keepers;
 use plasmavmc_kvm::argv::{ResolvedImage, VmResources};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
 use plasmavmc_store::chain::error_chain;
@@ -35,9 +36,9 @@ impl VmManager {
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
         self.entries.entry(vm).or_default().locations = locations;
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
-        let change = change.clone();
+        let (change, keepers) = (change.clone(), self.deps.keepers.clone());
         self.spawn_activity(vm, MachineActivity::ChangeDevice, async move {
-            let changed = change_device(&provisioner, &permits, &machine, &start, &change);
+            let changed = change_device(&provisioner, &keepers, &permits, &machine, &start, &change);
             let unchanged = failpoint::DEVICE.wrap(changed).await.err();
             let unchanged =
                 unchanged.map(|error| failed_change(change.clone(), is_transient(&error), &error_chain(&error)));
@@ -118,13 +119,14 @@ fn is_transient(error: &StartError) -> bool {
                 | MachineError::Busy { .. }
                 | MachineError::Aborted { .. }
                 | MachineError::Closed
-        )
+        ) | StartError::Replication(_)
     );
     is_busy || failure_kind(error) == LaunchFailureKind::ResourceBusy
 }
 
 async fn change_device(
     provisioner: &Provisioner,
+    keepers: &Keepers,
     permits: &Semaphore,
     machine: &Machine,
     start: &StartAttempt,
@@ -144,7 +146,7 @@ async fn change_device(
         }
         _ => prepare_hotplug(provisioner, machine, start, change.clone()).await?,
     };
-    Ok(machine.change_devices(plug).await?)
+    Ok(keepers.change_devices(machine, plug).await??)
 }
 
 async fn prepare_hotplug(
@@ -207,7 +209,11 @@ async fn prepare_hotplug(
             provisioner.fence_old_writers(start.id, alone.spec.own_pools()).await?;
             let images = provisioner.hotplug_images(&alone).await?;
             register_connection(provisioner, machine, &disk, &images).await?;
-            HotplugCommand::AddDisk { disk, images }
+            HotplugCommand::AddDisk {
+                disk,
+                images,
+                replicas: Vec::new(),
+            }
         }
     })
 }

@@ -32,6 +32,7 @@ async fn disks_come_and_go_and_grow(place: &TestHost, machine: &Machine) -> Resu
         .await?;
     let extra = || disk("extra", &image, DiskFormat::Qcow2, 16).unwrap();
     let add = || HotplugCommand::AddDisk {
+        replicas: Vec::new(),
         disk: extra(),
         images: Vec::new(),
     };
