@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VmResources;
@@ -22,11 +23,12 @@ use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_kvm::storage_daemon;
-use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener, StallWatch};
-use plasmavmc_proto::node::OpenReplicaResponse;
+use plasmavmc_kvm::storage_daemon::{ReplicaExport, ReplicaExportParams, ReplicaListener, StallWatch};
+use plasmavmc_proto::node::{OpenReplicaResponse, ReportStallRequest};
+use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_types::{Disk, FileKind, HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume, is_tag};
 use serde::{Deserialize, Serialize};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{sleep, timeout};
 
 use super::{ExportRequest, KeeperDeps, KeeperError, run_blocking};
 use crate::context::StorageError;
@@ -39,6 +41,7 @@ const ID_FILE: &str = "id";
 /// The ID for files that are not a complete replica of this host. No replica has it.
 pub(super) const FOREIGN_ID: ReplicaEpoch = ReplicaEpoch::from_raw(0);
 const SWITCH_FILE: &str = "switch";
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct ReplicaIdFile {
@@ -437,7 +440,7 @@ pub(super) async fn take_over(deps: Arc<KeeperDeps>, vm: VmId, spec: Arc<VmSpec>
     };
     // The host reports a pool that fails.
     while attempt().await.is_err() {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -454,27 +457,41 @@ pub(super) async fn list_open_exports(parts: &KeeperDeps) -> Result<Vec<(VmId, R
 
 /// Runs until it is dropped. See [`StallWatch`].
 pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
-    let (mut watch, mut ticks) = (StallWatch::default(), interval(Duration::from_secs(1)));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut watch = StallWatch::default();
     let has_replica = |view: &ClusterView| {
         let mut all = view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm));
         all.any(|replica_set| replica_set.primary() != parts.host && replica_set.replica(parts.host).is_some())
     };
     loop {
-        ticks.tick().await;
+        sleep(watch.pause()).await;
         if !parts.cache.read(has_replica) {
             continue;
         }
-        let parts = Arc::clone(&parts);
+        let deps = Arc::clone(&parts);
         let looked = run_blocking(move || {
-            let is_ours = |file: &Path| parts.context.pools().pool_of_file(file).is_some();
-            Ok(watch.stop_stalled_daemons(is_ours).map(|()| watch)?)
+            let is_ours = |file: &Path| deps.context.pools().pool_of_file(file).is_some();
+            Ok((watch.stop_stalled_daemons(is_ours)?, watch))
         });
-        watch = looked.await.unwrap_or_else(|error| {
+        let stalled;
+        (stalled, watch) = looked.await.unwrap_or_else(|error| {
             tracing::warn!(%error, "detection of a stalled replica disk will be delayed");
-            StallWatch::default()
+            Default::default()
         });
+        join_all(stalled.iter().map(|opened| report_stall(&parts, opened))).await;
     }
+}
+
+/// If this fails, the VM's host notices that the daemon is stopped, two seconds later.
+async fn report_stall(deps: &KeeperDeps, opened: &ReplicaExport) -> Option<()> {
+    let vm = vm_of_file(deps, &opened.path)?;
+    let primary = deps.cache.read(|view| view.vms.get(&vm)?.host())?;
+    let request = ReportStallRequest {
+        vm: vm.to_string(),
+        export: ReplicaName::parse_export_number(&opened.export)?,
+    };
+    let report = |mut client: NodeRpcClient| async move { client.report_stall(request).await };
+    let reported = timeout(REPORT_TIMEOUT, deps.disks.call_host(primary, report));
+    reported.await.ok()?.ok().map(drop)
 }
 
 /// Stops the storage daemons of these VMs, and waits until nothing writes to their files.

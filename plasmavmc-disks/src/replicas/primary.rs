@@ -207,9 +207,12 @@ impl PrimaryReplicator {
         );
         let disks = self.deps.disks.clone();
         let has_firmware_state = self.spec.has_firmware_state();
+        let (mut stalled, export) = (self.shared.stalled_export.subscribe(), name.export_number());
         let watch = Some(BackgroundResult::spawn(&self.shared, async move {
+            let has_stalled = async { while stalled.changed().await.is_ok() && Some(*stalled.borrow()) != export {} };
             let why = tokio::select! {
                 why = lost => why,
+                () = has_stalled => "the disk of the replica hangs".to_owned(),
                 Err(error) = disks.mirror_firmware_state(vm, host), if has_firmware_state => error_chain(&error),
             };
             tracing::warn!(%vm, %host, why, "replica lost");

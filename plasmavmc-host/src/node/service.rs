@@ -26,8 +26,8 @@ use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
     FetchImageResponse, FindCopyRequest, FindCopyResponse, GetHistoryRequest, LayersRequest, ListLayersResponse,
     ListUsageRequest, ListeningRequest, ListeningResponse, MeasureLinkRequest, MeasureLinkResponse, Memory,
-    OpenReplicaRequest, OpenReplicaResponse, SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest,
-    SwitchPowerResponse, SyncReplicaRequest,
+    OpenReplicaRequest, OpenReplicaResponse, ReportStallRequest, ReportStallResponse, SealReplicaRequest,
+    SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
     CompareChecksumsRequest, CompareChecksumsResponse, FirmwareArchive, KeepImagesRequest, KeepImagesResponse,
@@ -224,6 +224,12 @@ impl Node for NodeService {
 
     async fn measure_link(&self, _: Request<MeasureLinkRequest>) -> RpcResult<MeasureLinkResponse> {
         Ok(Response::new(MeasureLinkResponse {}))
+    }
+
+    async fn report_stall(&self, request: Request<ReportStallRequest>) -> RpcResult<ReportStallResponse> {
+        let (keepers, request) = (self.local.keepers.as_ref().ok_or(ApiError::Witness)?, request.get_ref());
+        keepers.on_replica_stalled(parse_vm_id(&request.vm)?, request.export);
+        Ok(Response::new(ReportStallResponse {}))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {

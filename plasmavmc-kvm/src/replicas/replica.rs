@@ -38,6 +38,10 @@ impl ReplicaName {
         name.split('.').nth(1)?.parse().ok()
     }
 
+    pub fn export_number(&self) -> Option<u64> {
+        Self::parse_export_number(&self.text)
+    }
+
     fn short_hash(&self) -> u64 {
         fnv1a_hash(&self.text) >> (u64::BITS - SHORT_HASH_BITS)
     }

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::answer::{self, AnswerLimit};
@@ -55,6 +56,9 @@ const MAX_CONNECTIONS: u32 = 256;
 /// A process can show any command line.
 const ARGUMENT_LIMIT: AnswerLimit = AnswerLimit::new(16 << 10, 64);
 const MAX_ARGUMENTS: usize = 4 * layers::MAX_LAYERS;
+
+/// How many daemons this process has started for replicas.
+pub(super) static EXPORTS_STARTED: AtomicU64 = AtomicU64::new(0);
 
 /// What to open, and for whom.
 #[derive(Debug, Clone, Copy)]
@@ -144,7 +148,10 @@ pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAdd
     let greeted = timeout(START_TIMEOUT, wait_for_nbd_greeting(address));
     let problem = tokio::select! {
         greeted = greeted => match greeted {
-            Ok(Ok(())) => return Ok(address),
+            Ok(Ok(())) => {
+                EXPORTS_STARTED.fetch_add(1, Ordering::Release);
+                return Ok(address);
+            }
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {} s", START_TIMEOUT.as_secs()),
         },
