@@ -136,7 +136,11 @@ async fn measure_failover(
     })
 }
 
-async fn create_protected_on(cluster: &NamespaceCluster, host: usize, mut request: CreateVmRequest) -> Result<Vm> {
+pub(super) async fn create_protected_on(
+    cluster: &NamespaceCluster,
+    host: usize,
+    mut request: CreateVmRequest,
+) -> Result<Vm> {
     request.affinity.get_or_insert_default().prefer_hosts = vec![cluster.host_name(host)];
     let client = cluster.client(host)?;
     let vm = until_protected(&client, &client.create_running(request).await?.id).await?;

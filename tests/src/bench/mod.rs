@@ -1,5 +1,6 @@
 //! Benchmarks that span several features.
 
 pub mod failover;
+pub mod idle;
 pub mod replicas;
 pub mod vms;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
-use plasmavmc_tests::bench::{failover, replicas, vms};
+use plasmavmc_tests::bench::{failover, idle, replicas, vms};
 use plasmavmc_tests::migration::bench as bench_move;
 use plasmavmc_tests::page;
 use plasmavmc_tests::snapshots::bench as bench_backup;
@@ -21,6 +21,8 @@ enum Command {
     Cluster(vms::Options),
     /// A host loses its power: how soon its VMs run elsewhere.
     Failover(failover::Options),
+    /// What a host with ten VMs costs while nothing happens.
+    Idle,
     /// How long a guest pauses in a live migration, compared with libvirt.
     Move(bench_move::Options),
     /// What the web page costs a browser and a server, beside 500 VMs.
@@ -35,6 +37,7 @@ fn main() -> Result<()> {
     match Arguments::parse().command {
         Command::Cluster(options) => print_figures(run_cluster(&options)),
         Command::Failover(options) => print_figures(failover::run(&options)),
+        Command::Idle => print_figures(idle::run()),
         Command::Move(options) => print_figures(bench_move::run(&options)),
         Command::Page => page::run_browser_script("tests/bench.mjs"),
         Command::Disk(options) => print_figures(on_one_thread(replicas::run(&options))),
