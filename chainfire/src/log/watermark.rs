@@ -9,8 +9,8 @@
 //! immediately but synced only periodically. They survive a crash of the process and cost a microsecond. Votes are rare
 //! and synced at once.
 //!
-//! Two slots are written alternately, so that a torn write leaves the other one intact. Votes and truncations must
-//! never be lost, so they are written to both.
+//! There are two slots. Updates stay in one of them until it is synced, so a sync writes one block, and a torn write
+//! leaves the other slot intact. Votes and truncations must never be lost, so they are written to both.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -28,7 +28,6 @@ use crate::types::{LogId, Vote};
 const MAGIC: [u8; 4] = *b"CFW1";
 /// The slots are in different disk blocks.
 const SLOT_STRIDE: u64 = 4096;
-const FILE_BYTES: u64 = 2 * SLOT_STRIDE;
 const SLOT_BYTES: usize = 4 + 8 + 8 + 2 * LOG_ID_BYTES + VOTE_BYTES + 4;
 const LOG_ID_BYTES: usize = 1 + 3 * 8;
 const VOTE_BYTES: usize = 1 + 2 * 8 + 1;
@@ -125,7 +124,10 @@ impl Watermark {
             .truncate(true)
             .open(&fresh)?;
         // Write every byte, so that later updates need no additional disk space.
-        file.write_all_at(&[0; FILE_BYTES as usize], 0)?;
+        // One write for both slots would make the kernel cache them as one large page, which is dirtied as a whole.
+        for offset in [0, SLOT_STRIDE] {
+            file.write_all_at(&[0; SLOT_STRIDE as usize], offset)?;
+        }
         let mut watermark = Self {
             file,
             slot: WatermarkSlot {
@@ -165,6 +167,8 @@ impl Watermark {
             self.write_both_slots(mark)?;
             return self.sync();
         }
+        // Skipping a number selects the unsynced slot again.
+        self.slot.sequence += u64::from(self.dirty);
         self.write_next_slot(mark)
     }
 
@@ -349,11 +353,35 @@ mod tests {
     }
 
     #[test]
+    fn updates_between_two_syncs_leave_the_synced_slot_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("watermark");
+        let mut watermark = Watermark::create(&path).unwrap();
+        watermark.begin_epoch(mark(3, 1)).unwrap();
+        let last_indexes = || {
+            let bytes = fs::read(&path).unwrap();
+            let mut found = [0, SLOT_STRIDE as usize].map(|offset| {
+                let slot = WatermarkSlot::decode(bytes[offset..].first_chunk().unwrap());
+                slot.unwrap().mark.last.unwrap().index
+            });
+            found.sort_unstable();
+            found
+        };
+        for synced in [1, 4] {
+            for index in synced + 1..=synced + 3 {
+                watermark.raise(mark(3, index)).unwrap();
+                assert_eq!(last_indexes(), [synced, index]);
+            }
+            watermark.sync().unwrap();
+        }
+    }
+
+    #[test]
     fn two_lost_slots_are_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("watermark");
         Watermark::create(&path).unwrap();
-        fs::write(&path, [7; FILE_BYTES as usize]).unwrap();
+        fs::write(&path, [7; 2 * SLOT_STRIDE as usize]).unwrap();
         let error = Watermark::load(&path).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         fs::write(&path, b"").unwrap();
