@@ -38,16 +38,20 @@ impl Housekeeper {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(disk::POLL_INTERVAL) => {}
             }
-            let disk = Arc::clone(&self.disk);
-            tokio::select! {
+            let (disk, log) = (Arc::clone(&self.disk), self.log.clone());
+            let measured = tokio::task::spawn_blocking(move || {
+                disk.poll_space();
+                log.bytes_on_disk()
+            });
+            let log_bytes = tokio::select! {
                 () = stop.cancelled() => return,
                 // The runtime has already reported a panic of this task.
-                _ = tokio::task::spawn_blocking(move || disk.poll_space()) => {}
-            }
+                bytes = measured => bytes.unwrap_or(0),
+            };
             self.record_leader(&mut last_leader);
             self.set_gauges();
             self.save_peers(&mut known);
-            self.snapshot_when_due(&mut requested_index).await;
+            self.snapshot_when_due(log_bytes, &mut requested_index).await;
         }
     }
 
@@ -101,7 +105,7 @@ impl Housekeeper {
         }
     }
 
-    async fn snapshot_when_due(&self, requested_index: &mut u64) {
+    async fn snapshot_when_due(&self, log_bytes: u64, requested_index: &mut u64) {
         let (last, snapshot) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
@@ -115,10 +119,6 @@ impl Housekeeper {
         if in_progress || last <= snapshot {
             return;
         }
-        let log = self.log.clone();
-        let Ok(log_bytes) = tokio::task::spawn_blocking(move || log.bytes_on_disk()).await else {
-            return;
-        };
         if log_bytes > SNAPSHOT_LOG_BYTES.max(self.state.snapshot_bytes() * 2) {
             *requested_index = last;
             if let Err(fatal) = self.raft.trigger().snapshot().await {
