@@ -2,7 +2,19 @@
 //!
 //! Must never: let the wall clock be used to measure a duration; it may be set.
 
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Instant;
+
+/// When a poll with this period is due next: at most one period from now. All polls count from the same origin, so an
+/// idle server wakes up once for all of them.
+pub fn next_tick(period: Duration) -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let (origin, now) = (*ORIGIN, Instant::now());
+    let elapsed_ns = now.saturating_duration_since(origin).as_nanos() % period.as_nanos().max(1);
+    now + period - Duration::from_nanos(u64::try_from(elapsed_ns).unwrap_or(0))
+}
 
 /// Milliseconds since 1970.
 pub fn wall_ms() -> u64 {
@@ -38,4 +50,22 @@ pub fn format_time(wall_ms: u64) -> String {
 pub fn utc_offset_s(zone: &str) -> Option<i32> {
     let now = jiff::Timestamp::from_millisecond(wall_ms().cast_signed()).ok()?;
     Some(jiff::tz::TimeZone::get(zone).ok()?.to_offset(now).seconds())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn polls_that_begin_at_different_times_are_due_together() {
+        let period = Duration::from_millis(500);
+        // Another test may have set the origin, by a clock that is ahead of this one.
+        next_tick(period);
+        tokio::time::advance(Duration::from_secs(365 * 86_400)).await;
+        let first = next_tick(period);
+        tokio::time::advance(first - Instant::now()).await;
+        assert_eq!(next_tick(period), first + period);
+        tokio::time::advance(period / 3).await;
+        assert_eq!(next_tick(period), first + period);
+    }
 }

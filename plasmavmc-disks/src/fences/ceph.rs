@@ -13,9 +13,10 @@ use plasmavmc_core::stored::CephClient;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::next_tick;
 use plasmavmc_store::task;
 use plasmavmc_types::{AttemptId, PoolName, VmId, VmSpec, Volume, is_file_of_vm};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::context::{DiskContext, FencingError, StorageError};
@@ -184,7 +185,7 @@ impl DiskContext {
         let mut tasks = BTreeMap::<Option<VmId>, AbortOnDropHandle<()>>::new();
         let mut listed_at = Instant::now();
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep_until(next_tick(POLL_INTERVAL)).await;
             tasks.retain(|_, task| !task.is_finished());
             let mut due: Vec<Option<VmId>> = self.cache.read(|view| {
                 let is_ours = |client: &CephClient| client.host == self.host || view.host_record(client.host).is_none();

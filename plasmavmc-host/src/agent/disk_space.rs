@@ -14,9 +14,10 @@ use futures::future::join_all;
 use plasmavmc_core::disk_space::{PoolSpaceMap, PoolSpaceStatus};
 use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation};
 use plasmavmc_kvm::pool_fs;
+use plasmavmc_store::clock::next_tick;
 use plasmavmc_types::PoolName;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::prepare::Provisioner;
@@ -49,11 +50,9 @@ async fn watch_pool(
     location: StorageLocation,
     sender: &watch::Sender<PoolSpaceMap>,
 ) {
-    let mut ticker = interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut was_short = false;
     loop {
-        ticker.tick().await;
+        let due = next_tick(POLL_INTERVAL);
         let found = measure_pool(provisioner, pool, &location, was_short).await;
         if let Some(room) = &found {
             was_short = *room != PoolSpaceStatus::Enough;
@@ -66,6 +65,7 @@ async fn watch_pool(
             };
             is_new
         });
+        sleep_until(due).await;
     }
 }
 

@@ -24,6 +24,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_confirmed_stopped;
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_kvm::machine::Machine;
+use plasmavmc_store::clock::next_tick;
 use plasmavmc_store::{Entry, Key, Transaction, task};
 use plasmavmc_types::{
     Attachment, AttemptId, Device, DeviceBus, DeviceReport, HostDevice, MAX_DEVICES_PER_BUS, ShortName, VmId,
@@ -31,7 +32,7 @@ use plasmavmc_types::{
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use link::{Link, LinkState};
@@ -127,7 +128,7 @@ impl HostDevices {
                 // The next pass tries again.
                 let _ = timeout(REPORT_TIMEOUT, self.report(report)).await;
             }
-            sleep(PASS_INTERVAL).await;
+            sleep_until(next_tick(PASS_INTERVAL)).await;
         }
     }
 

@@ -24,10 +24,10 @@ use plasmavmc_core::snapshots::expire_replaced_disks;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_disks::layers::{DiskManager, DisksError};
-use plasmavmc_store::clock::{utc_offset_s, wall_ms};
+use plasmavmc_store::clock::{next_tick, utc_offset_s, wall_ms};
 use plasmavmc_store::{RunningOperation, Transaction, failpoint, new_operation_id};
 use plasmavmc_types::{DiskTask, OperationError, OperationId, RepositoryTask, Task};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep_until;
 
 /// How often plans are looked at.
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,11 +109,8 @@ async fn begin_vm_action(backend: &Backend, action: VmAction) -> Result<(), ApiE
 /// Starts the operations that are due in backup plans, and removes what has expired.
 pub async fn run_scheduler(backend: Backend) {
     let backend = &backend;
-    let mut ticks = interval(SCHEDULER_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
     loop {
-        ticks.tick().await;
+        sleep_until(next_tick(SCHEDULER_INTERVAL)).await;
         // A refusal that lasts becomes an event. Until then, the VM shows the operation or the stop that is in the way.
         for left in backend.cache.read(|view| Replacement::abandoned(view, backend.host)) {
             if let Err(error) = replace::take_step(backend, &left).await {

@@ -18,8 +18,8 @@ use plasmavmc_api::one_line::one_line;
 use plasmavmc_core::certificate;
 use plasmavmc_core::certificate::{AcmeChallenge, AcmeSettings, CertificateRecord, IssuedCertificate};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::clock::wall_ms;
-use tokio::time::{sleep, timeout};
+use plasmavmc_store::clock::{next_tick, wall_ms};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{CHALLENGE_PATH, CertificateTasks};
 
@@ -72,7 +72,7 @@ pub async fn renew_when_due(tasks: &CertificateTasks) {
     let (backend, mut leadership) = (&tasks.member.backend, tasks.leadership.clone());
     let due = || backend.read_view(|view| certificate::record(view)?.due_order(wall_ms()).cloned());
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep_until(next_tick(CHECK_INTERVAL)).await;
         // An outdated cache would repeat the order of the previous leader.
         if !*leadership.borrow() || due().is_none() || backend.catch_up().await.is_err() {
             continue;

@@ -17,11 +17,11 @@ use plasmavmc_core::snapshots::space::{self, PoolSpaces};
 use plasmavmc_core::snapshots::{needed_tags, scrub};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::clock::{next_tick, wall_ms};
 use plasmavmc_store::task;
 use plasmavmc_types::{OperationId, Task, VmId};
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::round::Round;
@@ -132,7 +132,7 @@ impl DiskManager {
                     self.wake_owner(vm);
                 }
             }
-            let _ = timeout(POLL_INTERVAL, self.owners.has_request.notified()).await;
+            let _ = timeout_at(next_tick(POLL_INTERVAL), self.owners.has_request.notified()).await;
         }
     }
 
@@ -152,7 +152,7 @@ impl DiskManager {
                 let start = || AbortOnDropHandle::new(task::spawn(run(key, value)));
                 tasks.entry(key).or_insert_with(start);
             }
-            if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
+            if let Ok(Err(_)) = timeout_at(next_tick(POLL_INTERVAL), changes.changed()).await {
                 return;
             }
         }
@@ -297,10 +297,8 @@ impl DiskManager {
 
     /// Removes the files of operations that have ended.
     async fn sweep_loop(&self) {
-        let (mut ticks, mut swept) = (interval(POLL_INTERVAL), None::<(Instant, _)>);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut swept = None::<(Instant, _)>;
         loop {
-            ticks.tick().await;
             let inputs = self.with_view(sweep_inputs);
             if swept
                 .as_ref()
@@ -309,6 +307,7 @@ impl DiskManager {
                 swept = Some((Instant::now(), inputs));
                 self.remove_stale_files().await;
             }
+            sleep_until(next_tick(POLL_INTERVAL)).await;
         }
     }
 }
