@@ -1,6 +1,5 @@
 //! Measures a resync from outside: the reads of each host's pool, the bytes on the link, and the pauses of the guest.
 
-use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -9,6 +8,7 @@ use serde::Serialize;
 
 use crate::failover::until_failed_over;
 use crate::lab::cluster::{NamespaceCluster, until};
+use crate::lab::stats::device_bytes;
 use crate::replicas::{
     Journal, PROTECTED_TIMEOUT, disk_file, in_sync_hosts, is_protected, journal_guest, primary_and_replica,
     until_protected,
@@ -246,16 +246,10 @@ async fn check_identical(cluster: &NamespaceCluster, vm: &Vm) -> Result<()> {
 
 /// What the block device of a host's pool has read.
 fn read_mib(cluster: &NamespaceCluster, host: usize) -> Result<f64> {
-    let device = cluster.local_pool(host).metadata()?.dev();
-    let stat = std::fs::read_to_string(format!(
-        "/sys/dev/block/{}:{}/stat",
-        rustix::fs::major(device),
-        rustix::fs::minor(device)
-    ))?;
-    Ok(stat.split_whitespace().nth(2).context("sectors")?.parse::<f64>()? * 512.0 / MIB)
+    Ok(device_bytes(&cluster.local_pool(host))?[0] as f64 / MIB)
 }
 
-fn sent_mib(cluster: &NamespaceCluster, host: usize) -> Result<f64> {
+pub(crate) fn sent_mib(cluster: &NamespaceCluster, host: usize) -> Result<f64> {
     let pid = cluster.server(host).context("a server")?.pid();
     let bytes = std::fs::read_to_string(format!("/proc/{pid}/root/sys/class/net/eth0/statistics/tx_bytes"))?;
     Ok(bytes.trim().parse::<f64>()? / MIB)

@@ -4,7 +4,6 @@
 //! also counts what the journal of ext4 adds to each sync.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use tokio::time::sleep;
 use super::failover::{Figures, create_protected_on};
 use crate::failover::{ha_vm_request, leader};
 use crate::lab::cluster::{NamespaceCluster, pool_disk};
-use crate::lab::stats::{process_cpu_time, rounded};
+use crate::lab::stats::{device_bytes, process_cpu_time, rounded};
 use crate::replicas::replica_daemons;
 
 const HOSTS: usize = 3;
@@ -149,10 +148,7 @@ fn read_counter(file: &Path, label: &str) -> Result<u64> {
 /// What the block device of a host's store has written.
 fn store_written_bytes(cluster: &NamespaceCluster, host: usize) -> Result<u64> {
     let store = cluster.lab()[host].volatile_from_outside().context("the host is off")?;
-    let device = store.metadata()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
-    Ok(stat.split_whitespace().nth(6).context("sectors")?.parse::<u64>()? * 512)
+    Ok(device_bytes(&store)?[1])
 }
 
 fn gb_per_day(bytes: u64, seconds: f64) -> Value {

@@ -3,4 +3,6 @@
 pub mod failover;
 pub mod idle;
 pub mod replicas;
+pub mod stall;
 pub mod vms;
+pub mod wear;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
-use plasmavmc_tests::bench::{failover, idle, replicas, vms};
+use plasmavmc_tests::bench::{failover, idle, replicas, stall, vms, wear};
 use plasmavmc_tests::migration::bench as bench_move;
 use plasmavmc_tests::page;
 use plasmavmc_tests::snapshots::bench as bench_backup;
@@ -27,8 +27,12 @@ enum Command {
     Move(bench_move::Options),
     /// What the web page costs a browser and a server, beside 500 VMs.
     Page,
-    /// What a replica costs the writes to a disk.
+    /// What a replica costs the writes to a disk, compared with no replica and with Ceph.
     Disk(replicas::Options),
+    /// How much the hosts write for what a guest writes.
+    Wear,
+    /// How long a guest stands still when its replica fails.
+    Stall,
     /// A full backup and an incremental one, and what they cost the guest.
     Backup(bench_backup::Options),
 }
@@ -40,7 +44,9 @@ fn main() -> Result<()> {
         Command::Idle => print_figures(idle::run()),
         Command::Move(options) => print_figures(bench_move::run(&options)),
         Command::Page => page::run_browser_script("tests/bench.mjs"),
-        Command::Disk(options) => print_figures(on_one_thread(replicas::run(&options))),
+        Command::Disk(options) => print_figures(replicas::run(&options)),
+        Command::Wear => print_figures(wear::run()),
+        Command::Stall => print_figures(stall::run()),
         Command::Backup(options) => print_figures(bench_backup::run(&options)),
     }
 }
@@ -57,9 +63,4 @@ async fn run_cluster(options: &vms::Options) -> Result<impl Serialize> {
         // Returning from here lets the cleanup run.
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
     }
-}
-
-#[tokio::main(flavor = "current_thread")]
-async fn on_one_thread<T>(benchmark: impl Future<Output = T>) -> T {
-    benchmark.await
 }

@@ -1,5 +1,6 @@
 //! A Ceph cluster from Debian's packages, on a machine of its own in a lab. `ceph.sh` starts it.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +54,15 @@ impl CephLab {
         Ok(format!(
             "--ceph vms --monitors {address}:3300 --keyring {directory}/vms.keyring"
         ))
+    }
+
+    /// The configuration of a client, which knows the key of `admin`.
+    pub fn config_file(&self) -> PathBuf {
+        self.host.disk().join("ceph.conf")
+    }
+
+    pub fn processes(&self) -> Vec<u32> {
+        self.host.processes()
     }
 
     /// Runs a script on Ceph's machine, in its directory, and returns the output.

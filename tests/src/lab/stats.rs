@@ -1,8 +1,10 @@
 //! Statistics for benchmarks, and the resources that a process uses.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
 
 /// The resident memory of a process.
@@ -18,6 +20,15 @@ pub fn process_cpu_time(pid: &str) -> Result<Duration> {
     Ok(Duration::from_secs_f64(
         ticks as f64 / rustix::param::clock_ticks_per_second() as f64,
     ))
+}
+
+/// The bytes that the block device below a path has read, and those that it has written.
+pub fn device_bytes(path: &Path) -> Result<[u64; 2]> {
+    let device = path.metadata()?.dev();
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
+    let bytes = |column| anyhow::Ok(512 * stat.split_whitespace().nth(column).context("sectors")?.parse::<u64>()?);
+    Ok([bytes(2)?, bytes(6)?])
 }
 
 /// User and system time of a line of `/proc/<pid>/stat`: its 14th and 15th field.
