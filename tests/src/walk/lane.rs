@@ -18,6 +18,7 @@ use super::ledger::{Contents, Event, Ledger, Line, Violation};
 use super::record::Category;
 use super::weather::{Activity, pause};
 use super::world::{Kind, Outcome};
+use crate::replicas::in_sync_hosts;
 
 /// How much a pair that has not met yet is preferred.
 const NEW_PAIR_FACTOR: f64 = 6.0;
@@ -273,6 +274,18 @@ impl<'a> Lane<'a> {
             ));
         }
         let name = &self.subject.name;
+        let changes_disks = matches!(action, Action::AddDisk | Action::GrowDisk | Action::RemoveDisk);
+        if changes_disks
+            && self.subject.is_steady
+            && judge::is_protected(&self.current.1)
+            && !walk.world.has_short_timings
+            && let Ok(Some(after)) = walk.world.read(async |client| client.get_vm(name).await)
+            && in_sync_hosts(&after).len() < 2
+            && calm == walk.weather.calm()
+            && self.has_same_leader()
+        {
+            walk.report(Category::Failed, name, &format!("`{command}` has ended its protection"));
+        }
         // A guest releases a disk only while it executes.
         let needs_guest = action == Action::RemoveDisk && (!self.subject.is_steady || self.subject.may_be_paused);
         let is_false_fence = walk.world.has_short_timings && judge::has_lost_contact(&outcome);

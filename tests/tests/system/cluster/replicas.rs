@@ -488,7 +488,7 @@ mod slow {
             journal.until_more_writes().await?;
             let pause = journal.take_longest_pause();
             println!("the guest stood still for {pause:.1?}");
-            ensure!(pause < Duration::from_secs(15), "{pause:?}");
+            ensure!(pause < Duration::from_secs(5), "{pause:?}");
             nothing_is_lost(cluster, &client, &id, &journal).await.map(drop)
         });
     }

@@ -464,7 +464,7 @@ mod slow {
             request.disks[0].size_mb = 128;
             request.disks[0].set_cache(plasmavmc_proto::api::DiskCache::Writeback);
             let vm = client.create_running(request).await?;
-            // So few changes never get a checkpoint by the clock. Without one, the pool holds them twice.
+            // So few changes need no checkpoint on this link. Without one, the pool holds them twice.
             let steps = "fill() { put db one; guest db 'dd if=/dev/zero of=/dev/vda bs=1M count=100 oflag=direct'; put db two; }
                 uses_less() { (( $(du -sm $POOL | cut -f1) < $1 )); }
                 fill; plasmavmc vm stop db --force; plasmavmc vm update db --replicas 2; protected
@@ -475,18 +475,70 @@ mod slow {
     }
 
     #[test]
-    fn a_checkpoint_leaves_a_resync_little_to_send() {
+    fn a_slow_link_gets_a_checkpoint_that_leaves_a_resync_little_to_send() {
         with_a_witness(async |cluster, client| {
             let mut request = with_disk("db", "default")?;
             request.disks[0].size_mb = 512;
             request.replicas = 2;
             let vm = client.create_running(request).await?;
-            let steps = "protected; put db one; guest db 'dd if=/dev/zero of=/dev/vda bs=1M count=280 oflag=direct'
+            // These writes touch 70 MiB of clusters, which takes this link more than a minute.
+            let steps = "protected; put db one; tc qdisc add dev eth0 root tbf rate 8mbit burst 32k latency 50ms
+                plasmavmc guest exec db --timeout 300s -- sh -c 'for n in $(seq 1120); do
+                    dd if=/dev/zero of=/dev/vda bs=4k count=1 seek=$((n * 32)) oflag=direct 2>/dev/null; done'
                 merged() { (( $(stat -c %s $(volumes $1)) < 1 << 20 && $(find ${POOLS[$1]} -name '*layer-*' -size +4M | wc -l) <= 1 )); }
-                soon merged 1 || soon merged 1; soon merged 2; put db two
+                soon merged 1; soon merged 2; tc qdisc del dev eth0 root; put db two
                 sent=$(</sys/class/net/eth0/statistics/tx_bytes); plasmavmc vm stop db --force; plasmavmc vm start db; protected
                 (( $(</sys/class/net/eth0/statistics/tx_bytes) - sent < 8 << 20 )); soon identical";
             script(cluster, cluster.host_index(&vm.host)?, steps).await
+        });
+    }
+
+    /// Any resync would change the layers of the first disk.
+    #[test]
+    fn a_vm_stays_protected_while_its_disks_are_added_grown_and_removed() {
+        with_a_witness(async |cluster, client| {
+            let request = CreateVmRequest {
+                replicas: 2,
+                ..with_disk("db", "default")?
+            };
+            let vm = client.create_running(request).await?;
+            let steps = r#"protected; put db one; first=$(ls ${POOLS[@]:1} | grep layer-)
+                unchanged() { says '^replicas +protected' plasmavmc vm get db; [[ $(ls ${POOLS[@]:1} | grep layer-) == "$first" ]]; }
+                write() { soon guest db "test -b /dev/$1 && echo $1 | dd of=/dev/$1 bs=1M seek=$2 conv=notrunc,fsync"; unchanged; identical; }
+                plasmavmc vm update db --disk name=b,volume=db-b,size=8M,pool=default; write vdb 1; test -e ${POOLS[$REPLICA]}/db-b.$ID
+                plasmavmc vm update db --size 200M; write vda 150
+                plasmavmc vm update db --set 'disks[1].size_mb=32'; write vdb 30
+                plasmavmc vm update db --remove b; soon test ! -e ${POOLS[$REPLICA]}/db-b.$ID; unchanged
+                plasmavmc volume delete default/db-b.$ID --yes
+
+                plasmavmc vm stop db; plasmavmc vm update db --disk name=c,size=8M,pool=default; plasmavmc vm start db; write vdb 2
+
+                # A file that is left from a deleted volume does not count as the new disk.
+                for stop in true 'plasmavmc vm stop db'; do
+                    $stop; name=d${#stop}; stale=${POOLS[$REPLICA]}/db-$name.$ID
+                    qemu-img create -q -f qcow2 $stale 8M; qemu-io -c 'write -P 5 0 1M' $stale
+                    plasmavmc vm update db --disk name=$name,volume=db-$name,size=8M,pool=default; plasmavmc vm start db; protected; soon identical
+                done"#;
+            let host = cluster.host_index(&vm.host)?;
+            script(cluster, host, &format!("ID={} REPLICA={}; {steps}", vm.id, 2 - host)).await
+        });
+    }
+
+    #[test]
+    fn deleting_a_snapshot_frees_its_space_in_a_pool_that_has_no_room_for_the_merge() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"old=$(mktemp -dp .); cp -a $POOL $old/pool; mount -t tmpfs -o size=400M pool $POOL; cp -a $old/pool/. $POOL
+                create --disk pool=default,size=256M,cache=writeback
+                io 1 'write -P 1 0 100M'; plasmavmc vm snapshot create db one
+                io 1 'write -P 2 20M 160M'; plasmavmc vm snapshot create db two
+                head -c 100M /dev/zero >$POOL/filler; plasmavmc vm snapshot delete db one
+                uses_less() { (( $(du -sm $POOL | cut -f1) < $1 )); }
+                check() { io 1 'read -P 1 0 20M' -rU; io 1 'read -P 2 20M 160M' -rU; says 'no damage' plasmavmc vm scrub db; }
+                soon uses_less 290; layers . 2; check; [[ $(plasmavmc cluster status) != *merge* ]]
+                mount -o remount,size=1G $POOL; plasmavmc vm snapshot delete db two
+                is_merged() { (( $(find $POOL -name '*layer-*' -size +1M | wc -l) == 1 )); }
+                soon is_merged; check"#;
+            script(cluster, 0, steps).await
         });
     }
 
