@@ -52,15 +52,16 @@ pub use input::{
     OwnSession, UnstoredDeparture,
 };
 
+use std::cmp::Reverse;
 use std::ops::ControlFlow;
 
 use context::VmContext;
 
-/// The next step of every VM.
+/// The next step of every VM, those of a higher priority first.
 pub fn reconcile(snapshot: &HostSnapshot) -> Vec<HostAction> {
-    snapshot
-        .vms
-        .iter()
+    let mut vms: Vec<_> = snapshot.vms.iter().collect();
+    vms.sort_by_key(|(_, vm)| Reverse(vm.stored.record.as_ref().map(|record| record.value.spec().priority)));
+    vms.into_iter()
         .filter_map(|(id, vm)| next_step(&VmContext::new(snapshot, *id, vm)))
         .collect()
 }

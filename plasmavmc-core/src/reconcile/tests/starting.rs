@@ -24,6 +24,22 @@ fn from_placed_to_running() {
 }
 
 #[test]
+fn vms_of_a_higher_priority_are_claimed_first() {
+    let mut cluster = Cluster::with_hosts(2);
+    for (number, priority) in [(1, 100), (2, 50), (3, 200)] {
+        cluster = cluster.with_custom_vm(number, |fields| fields.priority = priority);
+        cluster = cluster.with_placement(number, 1);
+    }
+    let claimed_vm = |action: HostAction| match action {
+        HostAction::Write(write) => write.vm,
+        other => panic!("{other:#?}"),
+    };
+    let actions = reconcile(&ReconcileFixture::of(cluster).here());
+    let claimed: Vec<_> = actions.into_iter().map(claimed_vm).collect();
+    assert_eq!(claimed, [3, 1, 2].map(vm_id));
+}
+
+#[test]
 fn a_claim_of_a_server_that_died_is_made_anew() {
     let stale = ReconcileFixture::of(
         Cluster::with_hosts(1)

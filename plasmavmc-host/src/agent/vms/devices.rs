@@ -12,10 +12,10 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::boottime_us;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{Disk, Generation, Nic, ShortName, VmId, VmSpec};
-use tokio::sync::Semaphore;
 
 use super::VmManager;
 use super::disks::start_params;
+use super::permits::LaunchPermits;
 use super::work::{ActionResult, FailedStart, failure_kind, with_launch_permit};
 use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
 
@@ -127,7 +127,7 @@ fn is_transient(error: &StartError) -> bool {
 async fn change_device(
     provisioner: &Provisioner,
     keepers: &Keepers,
-    permits: &Semaphore,
+    permits: &LaunchPermits,
     machine: &Machine,
     start: &StartAttempt,
     change: &DeviceChange,

@@ -110,8 +110,7 @@ impl VmManager {
                         let locations = storage::vm_locations(&spec, provisioner.pools());
                         let answers = provisioner.storage.check_responsive(&locations).await;
                         answers.map_err(|silence| silence.to_string())?;
-                        // The semaphore is never closed.
-                        let _permit = permits.acquire().await.ok();
+                        let _permit = permits.acquire(spec.priority).await;
                         let claimed = provisioner.claim_vm(vm, incarnation, &spec).await;
                         Some(claimed.map_err(|error| error_chain(&error))?)
                     }

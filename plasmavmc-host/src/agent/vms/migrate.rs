@@ -8,10 +8,11 @@ use plasmavmc_kvm::machine::{Machine, MigrationStats, launch};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{AttemptId, Incarnation, OperationId, VmId};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::entry::resource_usage;
+use super::permits::LaunchPermits;
 use super::work::{ActionResult, HostEvent};
 use super::{VmManager, work};
 use crate::agent::migration::{MigrationError, MigrationLink};
@@ -119,7 +120,7 @@ impl VmManager {
 /// Starts a QEMU that matches the source's, and checks that the guest can resume in it.
 async fn launch_receiver(
     provisioner: &Provisioner,
-    permits: &Semaphore,
+    permits: &LaunchPermits,
     link: &MigrationLink,
     mut start: StartAttempt,
 ) -> Result<Machine, StartError> {

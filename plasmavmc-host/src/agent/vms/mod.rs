@@ -24,6 +24,7 @@ mod health;
 mod leases;
 mod migrate;
 mod observe;
+mod permits;
 mod power;
 mod ready;
 mod silence;
@@ -51,6 +52,7 @@ use super::disk_space::watch_pools;
 use super::installer::GuestAgentInstaller;
 use super::prepare::Provisioner;
 use entry::{NextAttemptId, VmEntries, total_usage};
+use permits::LaunchPermits;
 use plasmavmc_disks::replicas::{Keepers, QemuPresence};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ChangeStreamError, task};
@@ -102,7 +104,7 @@ pub struct VmManager {
     tasks: TaskTracker,
     /// Cancels all running work.
     cancel: CancellationToken,
-    launch_permits: Arc<Semaphore>,
+    launch_permits: Arc<LaunchPermits>,
     write_permits: Arc<Semaphore>,
     last_action_id: u64,
     /// Warnings about unknown entries among the runtime directories.
@@ -133,7 +135,7 @@ impl VmManager {
             events,
             tasks,
             cancel,
-            launch_permits: Arc::new(Semaphore::new(launches)),
+            launch_permits: Arc::new(LaunchPermits::new(launches)),
             write_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES)),
             last_action_id: 0,
             unknown_entry_warnings: Vec::new(),

@@ -24,12 +24,13 @@ use plasmavmc_net::NetError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{WriteError, failpoint, task};
 use plasmavmc_types::{AttemptId, Generation, OperationId, ReadyCondition, VmId, Volume};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::guest::ObservedGuest;
 use super::observe::text_tail;
+use super::permits::{LaunchPermit, LaunchPermits};
 use crate::agent::claims::ClaimError;
 use crate::agent::networks::NetworkError;
 use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
@@ -131,7 +132,7 @@ pub struct FailedStart {
 pub async fn start_qemu(
     provisioner: Arc<Provisioner>,
     keepers: Keepers,
-    permits: Arc<Semaphore>,
+    permits: Arc<LaunchPermits>,
     start: StartAttempt,
     abort: CancellationToken,
     events: mpsc::Sender<HostEvent>,
@@ -210,7 +211,7 @@ async fn record_launch(
 /// Creates the volumes that the VM should have and never had.
 pub async fn create_disks(
     provisioner: Arc<Provisioner>,
-    permits: Arc<Semaphore>,
+    permits: Arc<LaunchPermits>,
     start: StartAttempt,
 ) -> Result<(), FailedStart> {
     match with_launch_permit(&provisioner, &permits, &start, provisioner.create_disks(&start)).await {
@@ -223,21 +224,20 @@ pub async fn create_disks(
 /// others.
 pub(super) async fn with_launch_permit<'a, T>(
     provisioner: &Provisioner,
-    permits: &'a Semaphore,
+    permits: &'a LaunchPermits,
     start: &StartAttempt,
     work: impl Future<Output = Result<T, StartError>>,
-) -> Result<(Option<SemaphorePermit<'a>>, T), StartError> {
+) -> Result<(LaunchPermit<'a>, T), StartError> {
     let storage = &provisioner.storage;
     let locations = storage::vm_locations(&start.spec, provisioner.pools());
     storage.check_responsive(&locations).await?;
     let worked = async {
-        // The semaphore is never closed.
-        let permits = permits.acquire().await.ok();
+        let permit = permits.acquire(start.spec.priority).await;
         let done = tokio::time::timeout(PREPARE_TIMEOUT, work).await;
         let done = done.map_err(|_| StartError::TimedOut {
             timeout: PREPARE_TIMEOUT,
         })??;
-        Ok((permits, done))
+        Ok((permit, done))
     };
     tokio::select! {
         silence = storage.wait_unresponsive(&locations) => Err(silence.into()),
