@@ -69,6 +69,8 @@ pub struct Report {
     pub zone_voters: usize,
     pub zone_had_leader: bool,
     pub zone_failover_s: f64,
+    /// How many VMs of the other zones, or that had just moved there, were frozen.
+    pub zone_frozen_vms: usize,
     pub voters_replaced_s: f64,
     pub simulated: serde_json::Value,
 }
@@ -289,7 +291,7 @@ pub fn run(options: &Options) -> Result<Report> {
 
 fn run_servers(options: &Options) -> Result<Report> {
     let largest = *options.sizes.last().context("no sizes")?;
-    let cluster = NamespaceCluster::build_rebootable(largest)?;
+    let cluster = NamespaceCluster::build_rebootable(largest)?.with_server_sessions();
     std::fs::write(cluster.lab().directory().join(KERNEL), halting_kernel())?;
     cluster.run(async || {
         let mut report = Report::default();
@@ -315,8 +317,9 @@ fn run_servers(options: &Options) -> Result<Report> {
             report.at.insert(size, measured.clone());
             report.largest = measured;
         }
-        let sampler = QemuSampler::start(cluster.lab().directory());
+        let sampler = QemuSampler::start_and_lower_qemus(cluster.lab().directory());
         fleet.lose_zone(&mut report).await?;
+        report.zone_frozen_vms = sampler.stopped_qemus().len();
         report.false_fences = fleet.false_fences().await?;
         (report.quiet_s, report.double_runs) = (options.quiet_s, sampler.double_runs().len());
         Ok(report)

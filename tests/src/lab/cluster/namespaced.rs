@@ -124,6 +124,13 @@ impl NamespaceCluster {
         self
     }
 
+    /// Gives each server a share of the processors. Without cgroups, Linux gives one to each session, and every QEMU
+    /// has a session. So all servers and the test would together get as much as one QEMU.
+    pub fn with_server_sessions(mut self) -> Self {
+        self.nodes.iter_mut().for_each(|node| node.has_own_session = true);
+        self
+    }
+
     /// Lets the servers reboot and power off their hosts: see [`Self::obey_power_command`].
     pub fn with_power_command(mut self) -> Result<Self> {
         for (node, host) in self.nodes.iter_mut().zip(self.lab.hosts()) {

@@ -37,6 +37,7 @@ pub struct Node {
     pub(super) config: String,
     /// Environment variables for every start.
     pub(super) env: Vec<(&'static str, String)>,
+    pub(super) has_own_session: bool,
     process: Mutex<Option<Process>>,
 }
 
@@ -52,6 +53,7 @@ impl Node {
             host: None,
             config: String::new(),
             env: Vec::new(),
+            has_own_session: false,
             process: Mutex::new(None),
         }
     }
@@ -81,6 +83,7 @@ impl Node {
             .chain(env.iter().copied())
             .fold(program, |program, (name, value)| program.env(name, value));
         let process = match &self.host {
+            Some((lab, index)) if self.has_own_session => lab[*index].spawn(&program.in_own_session())?,
             Some((lab, index)) => lab[*index].spawn(&program)?,
             None => {
                 ensure!(

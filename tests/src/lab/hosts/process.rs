@@ -55,6 +55,15 @@ impl Program {
         self
     }
 
+    /// Runs it in a session of its own. Its process id and its log stay the same.
+    #[must_use]
+    pub fn in_own_session(mut self) -> Self {
+        self.log = Some(self.log_name());
+        let path = std::mem::replace(&mut self.path, PathBuf::from("setsid"));
+        self.args.insert(0, path.into_os_string());
+        self
+    }
+
     /// The command that runs it on this machine, without the variables that our programs read as flags.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.path);
