@@ -10,12 +10,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CreateVmRequest, ExplainVmRequest, HaPolicy, Vm};
 use serde_json::{Value, json};
 
-use crate::failover::{QemuSampler, create_leased_on, ha_vm_request, leader, until_failed_over};
-use crate::lab::cluster::{Client, NamespaceCluster, micro_request, until};
+use crate::failover::{QemuSampler, create_leased_on, leader, until_failed_over};
+use crate::lab::cluster::{Client, NamespaceCluster, micro_request};
 use crate::replicas::{journal_guest, until_protected};
 
 const HOSTS: usize = 3;
@@ -26,10 +25,10 @@ pub struct Options {
     /// How many followers and how many leaders lose their power
     #[arg(long, default_value_t = 30)]
     pub trials: usize,
-    /// Number of VMs on one more host that dies; 0 skips this test
+    /// Number of VMs on a host that dies five times; 0 skips this test
     #[arg(long, default_value_t = 50)]
     pub many: usize,
-    /// Three failures of each kind, and at most ten VMs
+    /// Three failures of each kind, and two with at most ten VMs
     #[arg(long)]
     pub quick: bool,
     /// The guests have a disk with two copies, and write to it
@@ -49,11 +48,22 @@ struct Trial {
 }
 
 pub fn run(options: &Options) -> Result<Figures> {
-    let (trials, many) = if options.quick {
-        (3, options.many.min(10))
+    let (trials, many, rounds) = if options.quick {
+        (3, options.many.min(10), 2)
     } else {
-        (options.trials, options.many)
+        (options.trials, options.many, 5)
     };
+    let mut figures = Figures::new();
+    if trials > 0 {
+        figures.extend(run_trials(trials, options.replicated)?);
+    }
+    if many > 0 {
+        figures.extend(super::many::run(many, rounds).context("many VMs at once")?);
+    }
+    Ok(figures)
+}
+
+fn run_trials(trials: usize, replicated: bool) -> Result<Figures> {
     let cluster = NamespaceCluster::build(HOSTS)?;
     let sampler = QemuSampler::start(cluster.lab().directory());
     let figures = cluster.run(async || {
@@ -62,7 +72,7 @@ pub fn run(options: &Options) -> Result<Figures> {
         let mut leaders = Vec::new();
         for trial in 0..trials {
             for (is_leader, kind, found) in [(false, "follower", &mut followers), (true, "leader", &mut leaders)] {
-                let seen = measure_failover(&cluster, is_leader, trial, options.replicated)
+                let seen = measure_failover(&cluster, is_leader, trial, replicated)
                     .await
                     .with_context(|| format!("{kind}, trial {trial}"))?;
                 eprintln!(
@@ -72,15 +82,7 @@ pub fn run(options: &Options) -> Result<Figures> {
                 found.push(seen);
             }
         }
-        let mut figures = summarize_trials(&followers, &leaders);
-        if many > 0 {
-            let took = measure_mass_failover(&cluster, many)
-                .await
-                .context("many VMs at once")?;
-            figures.insert("many_vms", json!(many));
-            figures.insert("many_vms_s", json!(rounded(took)));
-        }
-        Ok(figures)
+        Ok(summarize_trials(&followers, &leaders))
     })?;
     let doubles = sampler.double_runs();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}");
@@ -171,43 +173,6 @@ async fn decision_times(client: &Client, vm: &Vm, cut_ms: u64) -> Result<(f64, f
         .min();
     let since = |at_ms: u64| at_ms.saturating_sub(cut_ms) as f64 / 1000.0;
     Ok((since(fenced_ms.unwrap_or(placed_ms)), since(placed_ms)))
-}
-
-/// Cuts the power of a host with many VMs. Returns the time until the last of them executes elsewhere.
-async fn measure_mass_failover(cluster: &NamespaceCluster, many: usize) -> Result<f64> {
-    let leads = leader(cluster, 0).await?;
-    let victim = (leads + 1) % HOSTS;
-    let first = create_leased_on(cluster, victim, ha_vm_request("many-0")).await?;
-    let client = cluster.client(leads)?;
-    for host in (0..HOSTS).filter(|host| *host != victim) {
-        client.drain_host(&cluster.host_name(host)).await?;
-    }
-    let mut vms = vec![first];
-    for number in 1..many {
-        vms.push(crate::failover::create_leased(&client, ha_vm_request(&format!("many-{number}"))).await?);
-    }
-    for host in (0..HOSTS).filter(|host| *host != victim) {
-        client.activate_host(&cluster.host_name(host)).await?;
-    }
-    let cut = Instant::now();
-    cluster.lab()[victim].power_cut()?;
-    until("all of them to run elsewhere", WAIT_TIMEOUT, async || {
-        let seen = client.list_vms().await.map_err(|status| status.to_string())?;
-        let there = seen
-            .iter()
-            .filter(|vm| vm.state() == State::Running && vm.host != cluster.host_name(victim));
-        match there.count() {
-            count if count == vms.len() => Ok(()),
-            count => Err(format!("{count} of {}", vms.len())),
-        }
-    })
-    .await?;
-    let took = cut.elapsed().as_secs_f64();
-    eprintln!("{many} VMs executing elsewhere after {took:.2} s");
-    for vm in &vms {
-        client.delete_vm(&vm.id, true).await?;
-    }
-    Ok(took)
 }
 
 fn summarize_trials(followers: &[Trial], leaders: &[Trial]) -> Figures {

@@ -2,6 +2,7 @@
 
 pub mod failover;
 pub mod idle;
+mod many;
 pub mod replicas;
 pub mod stall;
 pub mod vms;

@@ -6,13 +6,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::StreamExt;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 const PARALLEL_STARTS: usize = 2;
 const QMP_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Each of our QEMUs has a session, and so a share of the processors. No signal of the terminal ends it there.
+const IN_OWN_SESSION: [&str; 4] = ["setsid", "setpriv", "--pdeathsig", "KILL"];
+
+/// When a start counts as complete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    Greets,
+    Runs,
+}
 
 /// The arguments of a running QEMU.
 pub fn qemu_arguments(pid: u32) -> Result<Vec<String>> {
@@ -27,14 +36,25 @@ pub fn qemu_arguments(pid: u32) -> Result<Vec<String>> {
 
 /// Returns VMs per second, from the first start to the last QMP greeting. Ends all of them.
 pub async fn measure_start_rate(directory: &Path, arguments: &[String], count: usize) -> Result<f64> {
+    Ok(count as f64 / measure_starts(directory, arguments, count, Goal::Greets).await?)
+}
+
+/// Returns the seconds from the first start until the last QEMU reports that its guest runs. Ends all of them.
+pub async fn measure_until_running(directory: &Path, arguments: &[String], count: usize) -> Result<f64> {
+    let mut line = IN_OWN_SESSION.map(str::to_owned).to_vec();
+    line.extend(arguments.iter().filter(|word| word.as_str() != "-S").cloned());
+    measure_starts(directory, &line, count, Goal::Runs).await
+}
+
+async fn measure_starts(directory: &Path, arguments: &[String], count: usize, goal: Goal) -> Result<f64> {
     let begun = Instant::now();
-    let starts = (0..count).map(|number| start_qemu(directory.join(format!("bare-{number}")), arguments));
+    let starts = (0..count).map(|number| start_qemu(directory.join(format!("bare-{number}")), arguments, goal));
     let mut started = futures::stream::iter(starts).buffer_unordered(PARALLEL_STARTS);
     let mut children = Vec::new();
     while let Some(child) = started.next().await {
         children.push(child?);
     }
-    let rate = count as f64 / begun.elapsed().as_secs_f64();
+    let seconds = begun.elapsed().as_secs_f64();
     for child in &mut children {
         child.start_kill()?;
     }
@@ -44,10 +64,10 @@ pub async fn measure_start_rate(directory: &Path, arguments: &[String], count: u
     for number in 0..count {
         std::fs::remove_dir_all(directory.join(format!("bare-{number}")))?;
     }
-    Ok(rate)
+    Ok(seconds)
 }
 
-async fn start_qemu(directory: PathBuf, arguments: &[String]) -> Result<Child> {
+async fn start_qemu(directory: PathBuf, arguments: &[String], goal: Goal) -> Result<Child> {
     std::fs::create_dir_all(&directory)?;
     let (program, arguments) = arguments.split_first().context("no arguments")?;
     let log = std::fs::File::create(directory.join("qemu.log"))?;
@@ -69,6 +89,10 @@ async fn start_qemu(directory: PathBuf, arguments: &[String]) -> Result<Child> {
         if let Ok(mut monitor) = UnixStream::connect(directory.join("qmp.sock")).await {
             let mut greeting = [0_u8; 64];
             if monitor.read(&mut greeting).await? > 0 {
+                if goal == Goal::Runs {
+                    let running = tokio::time::timeout(QMP_GREETING_TIMEOUT, until_running(monitor)).await;
+                    running.context("a bare QEMU does not report that it runs")??;
+                }
                 return Ok(child);
             }
         }
@@ -77,4 +101,16 @@ async fn start_qemu(directory: PathBuf, arguments: &[String]) -> Result<Child> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn until_running(mut monitor: UnixStream) -> Result<()> {
+    let commands = r#"{"execute":"qmp_capabilities"}{"execute":"query-status"}"#;
+    monitor.write_all(commands.as_bytes()).await?;
+    let mut lines = BufReader::new(monitor).lines();
+    while let Some(line) = lines.next_line().await? {
+        if line.contains(r#""running": true"#) {
+            return Ok(());
+        }
+    }
+    bail!("a bare QEMU has closed its monitor")
 }

@@ -4,7 +4,7 @@
 //! Three servers run on one machine, with real syncs on one disk. Every comparison is a ratio of two measurements taken
 //! in turn in one run, because the speed of a machine changes by the minute.
 
-mod bare_loop;
+pub(super) mod bare_loop;
 mod many;
 mod one;
 
