@@ -106,7 +106,7 @@ enum Command {
                       why it failed, and `missed_goals`, which do not fail it. The exit status is 0 only if no selected \
                       case has failed in its latest run.\n\n\
                       Examples:\n  cargo xtask prove --for 30m\n  cargo xtask prove --status\n  \
-                      cargo xtask prove store failpoints --record\n  cargo xtask prove bench-disk --release"
+                      cargo xtask prove store failpoints --record\n  cargo xtask prove speed --release"
     )]
     Prove(prove::Options),
     /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page, the manual

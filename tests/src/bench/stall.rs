@@ -22,14 +22,14 @@ enum Fault {
     DaemonKilled,
     DaemonStopped,
     DiskHangs,
-    PowerCut,
+    LinkCut,
 }
 
 const FAULTS: [(&str, Fault); 4] = [
     ("killed_s", Fault::DaemonKilled),
     ("stopped_s", Fault::DaemonStopped),
     ("hangs_s", Fault::DiskHangs),
-    ("power_cut_s", Fault::PowerCut),
+    ("cut_off_s", Fault::LinkCut),
 ];
 
 pub fn run() -> Result<Figures> {
@@ -71,7 +71,12 @@ impl Fault {
             Self::DaemonKilled => Signal::KILL,
             Self::DaemonStopped => Signal::STOP,
             Self::DiskHangs => return run_script(cluster, host, "fsfreeze -f $POOL").await.map(drop),
-            Self::PowerCut => return Ok(cluster.lab()[host].power_cut()?),
+            Self::LinkCut => {
+                return Ok(cluster
+                    .lab()
+                    .block_inbound(host)
+                    .and(cluster.lab().block_outbound(host))?);
+            }
         };
         let pids = replica_daemons(cluster, host).into_iter();
         Ok(pids
@@ -83,7 +88,7 @@ impl Fault {
         match self {
             Self::DaemonKilled | Self::DaemonStopped => Ok(()),
             Self::DiskHangs => run_script(cluster, host, "fsfreeze -u $POOL").await.map(drop),
-            Self::PowerCut => cluster.boot_host(host),
+            Self::LinkCut => Ok(cluster.lab().heal_network()?),
         }
     }
 }
