@@ -286,6 +286,11 @@ export function NewVm() {
                     {...form.field('replicas')}
                   />
                 </div>
+                <p>
+                  <a href="/docs/REPLICAS.html#what-a-replica-costs" target="_blank">
+                    What a replica costs
+                  </a>
+                </p>
                 <Field
                   label="Preferred host"
                   options={asOptions(hostNames, 'automatic')}
