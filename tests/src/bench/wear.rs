@@ -23,22 +23,22 @@ const CHECKPOINTS: u64 = 3;
 /// Between two checkpoints: one for every sixteenth cluster.
 const WRITES: u64 = 2048;
 
-/// `checkpoint` returns when both hosts have merged all but the newest layer with data, and have synced.
 const FUNCTIONS: &str = r#"
 long() { plasmavmc guest exec db --timeout 500s -- sh -c "$1"; }
-layers() { ls ${POOLS[$1]} | grep layer-; }
-is_merged() { [[ $(find ${POOLS[$1]} -name '*layer-*' -size +1M | wc -l) == 1 && $(ls -a ${POOLS[$1]}/.copy.* | grep -c checksums-) == $(layers $1 | wc -l) ]]; }
-checkpoint() {
-    plasmavmc vm snapshot create db one; plasmavmc vm snapshot delete db one
-    for host in 0 1; do soon is_merged $host; sync -f ${POOLS[$host]}; done
-}
+layers() { ls $POOL | grep layer-; }
+"#;
+const CHECKPOINT: &str = "plasmavmc vm snapshot create db one; plasmavmc vm snapshot delete db one";
+/// Returns when all data of a host is in one layer, which has its checksums, and is on the disk.
+const MERGED: &str = r#"
+is_merged() { [[ $(find $POOL -name '*layer-*' -size +1M | wc -l) == 1 && $(ls -a $POOL/.copy.* | grep -c checksums-) == $(layers | wc -l) ]]; }
+soon is_merged; sync -f $POOL
 "#;
 /// A host looks at its layers at least once a minute. This prints how many it has added meanwhile.
 const REWRITE: &str = r#"
 soon guest db 'micro stop; head -c 1048576 /dev/urandom >/tmp/one; for n in $(seq 8); do cat /tmp/one; done >/tmp/eight'
 rewrite() { long 'for n in $(seq 0 255); do dd if=/tmp/eight of=/dev/vda bs=8M seek=$n oflag=direct 2>/dev/null; done; sync'; }
-before=$(layers 0); rewrite; end=$((SECONDS + 70)); while ((SECONDS < end)); do rewrite; done
-layers 0 | grep -cvxF "$before" || true
+before=$(layers); rewrite; end=$((SECONDS + 70)); while ((SECONDS < end)); do rewrite; done
+layers | grep -cvxF "$before" || true
 "#;
 
 pub fn run() -> Result<Figures> {
@@ -50,17 +50,20 @@ pub fn run() -> Result<Figures> {
         let vm = until_protected(&client, &client.create_running(request).await?.id).await?;
         let (primary, replica) = primary_and_replica(&cluster, &vm)?;
         let pools = [primary, replica].map(|host| cluster.local_pool(host));
-        let script = async |steps: &str| {
-            let text = format!("POOLS=({:?} {:?}){FUNCTIONS}{steps}", pools[0], pools[1]);
-            run_script(&cluster, WITNESS, &text).await
+        let script_on = async |host, steps: &str| run_script(&cluster, host, &format!("{FUNCTIONS}{steps}")).await;
+        let script = async |steps: &str| script_on(primary, steps).await;
+        let checkpoint = async || {
+            script(&format!("{CHECKPOINT}{MERGED}")).await?;
+            script_on(replica, MERGED).await
         };
         let written = || anyhow::Ok([device_bytes(&pools[0])?[1], device_bytes(&pools[1])?[1]]);
         let by_clock: u64 = script(REWRITE).await?.trim().parse()?;
         eprintln!("checkpoints while the guest rewrote its disk: {by_clock}");
-        script("checkpoint").await?;
+        checkpoint().await?;
         let before = written()?;
         for seed in 1..=CHECKPOINTS {
-            script(&format!("long '{}'; checkpoint", scattered_writes(seed))).await?;
+            script(&format!("long '{}'", scattered_writes(seed))).await?;
+            checkpoint().await?;
         }
         let after = written()?;
         let factor = |host: usize| rounded((after[host] - before[host]) as f64 / (CHECKPOINTS * WRITES * 4096) as f64);
@@ -69,9 +72,10 @@ pub fn run() -> Result<Figures> {
             "the VM has restarted"
         );
 
-        script("long 'dd if=/dev/vda of=/dev/vda bs=8M count=32 iflag=direct oflag=direct'; plasmavmc vm migrate db")
-            .await?;
-        let (migrated, sent_before) = (Instant::now(), sent_mib(&cluster, replica)?);
+        script("long 'dd if=/dev/vda of=/dev/vda bs=8M count=32 iflag=direct oflag=direct; micro journal'").await?;
+        let sent_before = sent_mib(&cluster, replica)?;
+        script("plasmavmc vm migrate db").await?;
+        let migrated = Instant::now();
         until_protected(&client, &vm.id).await?;
         Ok(Figures::from([
             ("checkpoints_by_clock", json!(by_clock)),
