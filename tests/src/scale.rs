@@ -317,7 +317,7 @@ fn run_servers(options: &Options) -> Result<Report> {
             report.at.insert(size, measured.clone());
             report.largest = measured;
         }
-        let sampler = QemuSampler::start_and_lower_qemus(cluster.lab().directory());
+        let sampler = QemuSampler::start(cluster.lab().directory());
         fleet.lose_zone(&mut report).await?;
         report.zone_frozen_vms = sampler.stopped_qemus().len();
         report.false_fences = fleet.false_fences().await?;

@@ -80,6 +80,8 @@ fn prepare_process(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> Launc
     if let Some(cgroup) = &order.cgroup {
         let mark = map_step_error(LaunchStep::Cgroup, steps::join_cgroup(cgroup, &mut found.notes))?;
         found.cgroup = Some(mark);
+    } else {
+        steps::yield_to_server();
     }
     map_step_error(
         LaunchStep::WorkingDirectory,

@@ -64,6 +64,15 @@ pub fn set_oom_score(requested: i16, notes: &mut Vec<String>) {
     }
 }
 
+/// Without cgroups, each QEMU would weigh as much as the server, whose heartbeats are then late when dozens start at once.
+/// This leaves it a tenth: as a session, where Linux shares the processors among those, and otherwise as a process.
+pub fn yield_to_server() {
+    const NICE: i32 = 10;
+    // The host says already that it has no cgroups. Not every kernel has this file, and the value may be higher already.
+    let _ = std::fs::write("/proc/self/autogroup", NICE.to_string());
+    let _ = rustix::process::setpriority_process(None, NICE);
+}
+
 /// Joining the cgroup must succeed, because an order that asks for confinement must not run without it. Its limits may
 /// fail with a note: hosts often do not delegate a controller.
 pub fn join_cgroup(requested: &Cgroup, notes: &mut Vec<String>) -> io::Result<CgroupBaseline> {

@@ -64,7 +64,7 @@ async fn a_child_finds_what_its_order_names_and_nothing_else() {
 #[tokio::test]
 async fn a_child_gets_the_limits_and_the_scheduling_that_the_guard_was_started_with() {
     let place = GuardFixture::with_guard();
-    let script = "cat /proc/self/limits; cat /proc/$$/oom_score_adj; cut -d' ' -f6,41 /proc/$$/stat; echo $$";
+    let script = "cat /proc/self/limits; cat /proc/$$/oom_score_adj; cut -d' ' -f6,19,41 /proc/$$/stat; echo $$";
     let mut order = place.script(script);
     order.oom_score_adj = 300;
     order.open_files = Some(77);
@@ -88,8 +88,8 @@ async fn a_child_gets_the_limits_and_the_scheduling_that_the_guard_was_started_w
     assert_eq!(limit("Max locked memory")[0], own);
     let rest: Vec<&str> = text.lines().rev().take(3).collect();
     assert_eq!(rest[2], "300");
-    // Its session is its own, and its scheduling policy ordinary.
-    assert_eq!(rest[1], format!("{} 0", rest[0]), "{text}");
+    // Its session is its own, it is nice because it has no cgroup, and its scheduling policy is ordinary.
+    assert_eq!(rest[1], format!("{} 10 0", rest[0]), "{text}");
 }
 
 #[tokio::test]

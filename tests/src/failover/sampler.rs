@@ -18,8 +18,6 @@ use crate::lab::stacks::qemu_vm_id;
 const SIGKILL_BIT: u64 = 1 << 8;
 /// The sampling interval.
 const INTERVAL: Duration = Duration::from_millis(20);
-/// With this nice value, a session weighs about a tenth.
-const LOWERED_NICE: &str = "10";
 
 /// Two processes of one VM that executed at the same time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +37,6 @@ pub struct QemuSampler {
 #[derive(Debug, Default)]
 struct SamplerState {
     stop: AtomicBool,
-    lowers_qemus: bool,
     sample_count: AtomicU64,
     double_runs: Mutex<Vec<DoubleRun>>,
     running_qemus: Mutex<BTreeMap<String, Vec<u32>>>,
@@ -63,20 +60,7 @@ impl SamplerState {
 impl QemuSampler {
     /// Watches the QEMUs that run below this directory.
     pub fn start(below: &std::path::Path) -> Self {
-        Self::spawn(below, SamplerState::default())
-    }
-
-    /// The same, and gives each QEMU a tenth of a server's weight. On an installed host, cgroups favour the server.
-    pub fn start_and_lower_qemus(below: &std::path::Path) -> Self {
-        let state = SamplerState {
-            lowers_qemus: true,
-            ..SamplerState::default()
-        };
-        Self::spawn(below, state)
-    }
-
-    fn spawn(below: &std::path::Path, state: SamplerState) -> Self {
-        let shared = Arc::new(state);
+        let shared = Arc::<SamplerState>::default();
         let (theirs, below) = (Arc::clone(&shared), below.to_owned());
         let watching = std::thread::Builder::new().name("sampler".to_owned());
         let thread = watching.spawn(move || sample_loop(&theirs, &below)).ok();
@@ -127,7 +111,7 @@ fn sample_loop(shared: &SamplerState, below: &std::path::Path) {
     let mut known = BTreeMap::<u32, Option<String>>::new();
     while !shared.stop.load(Ordering::Relaxed) {
         let mut executing = BTreeMap::<String, Vec<u32>>::new();
-        for (pid, vm) in scan_qemus(&mut known, below, shared.lowers_qemus) {
+        for (pid, vm) in scan_qemus(&mut known, below) {
             if can_execute(pid) {
                 executing.entry(vm).or_default().push(pid);
             } else if process_state(pid) == 'T' {
@@ -151,7 +135,7 @@ fn sample_loop(shared: &SamplerState, below: &std::path::Path) {
 }
 
 /// All QEMUs, with their VMs.
-fn scan_qemus(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path, lowers: bool) -> Vec<(u32, String)> {
+fn scan_qemus(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path) -> Vec<(u32, String)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids: Vec<u32> = entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -163,10 +147,6 @@ fn scan_qemus(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path
         if let Some(vm) = known.get(&pid) {
             found.extend(vm.clone().map(|vm| (pid, vm)));
         } else if let Some(vm) = qemu_vm_id(pid, below) {
-            if lowers {
-                // The process may have ended, and not every kernel has this file.
-                let _ = std::fs::write(format!("/proc/{pid}/autogroup"), LOWERED_NICE);
-            }
             known.insert(pid, Some(vm.clone()));
             found.push((pid, vm));
         }

@@ -125,7 +125,7 @@ impl NamespaceCluster {
     }
 
     /// Gives each server a share of the processors. Without cgroups, Linux gives one to each session, and every QEMU
-    /// has a session. So all servers and the test would together get as much as one QEMU.
+    /// has a session. So all servers and the test would together get only one share.
     pub fn with_server_sessions(mut self) -> Self {
         self.nodes.iter_mut().for_each(|node| node.has_own_session = true);
         self
