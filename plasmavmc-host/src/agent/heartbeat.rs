@@ -184,11 +184,7 @@ impl HeartbeatTask {
     /// Sends the heartbeat once, and returns the revision at which it was committed.
     async fn send(&self, heartbeat: &NextHeartbeat) -> Result<u64, HeartbeatError> {
         let HeartbeatPayload { usage, mut facts } = self.payload.borrow().clone();
-        if let Some((_, why)) = &self.guard.borrow().outage {
-            let text = format!(
-                "no guard is available, so HA VMs on this host are frozen, VMs cannot start, and \
-                 heartbeats will stop: {why}"
-            );
+        if let Some(text) = self.guard.borrow().warning() {
             prepend_warning(&mut facts, &text);
         }
         let change = heartbeat.transaction(self.capacity, usage, facts)?;

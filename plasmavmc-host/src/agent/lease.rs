@@ -35,13 +35,30 @@ pub struct GuardHealth {
     pub is_realtime: bool,
     /// Since when no guard runs, and why.
     pub outage: Option<(Instant, String)>,
+    /// What went wrong with the last call to a guard that still exists.
+    pub hang: Option<String>,
 }
 
 impl GuardHealth {
+    /// For users.
+    pub fn warning(&self) -> Option<String> {
+        match (&self.outage, &self.hang) {
+            (Some((_, why)), _) => Some(format!(
+                "no guard is available, so HA VMs on this host are frozen, VMs cannot start, and heartbeats will stop: {why}"
+            )),
+            (None, Some(why)) => Some(format!(
+                "the guard does not respond, so VMs on this host cannot start, and HA VMs may be frozen when it goes on. \
+                 Kill plasmavmc-guard there, and the server starts a new one: {why}"
+            )),
+            (None, None) => None,
+        }
+    }
+
     pub fn initial() -> Self {
         Self {
             is_realtime: false,
             outage: Some((Instant::now(), "the guard has not responded yet".to_owned())),
+            hang: None,
         }
     }
 }
@@ -77,7 +94,8 @@ impl GuardLink {
             match self.kvm.guard_client.subscribe().await {
                 Ok((client, events)) => {
                     has_logged = false;
-                    self.guard.send_modify(|health| health.outage = None);
+                    self.guard
+                        .send_modify(|health| (health.outage, health.hang) = (None, None));
                     match self.serve_connection(&client, events).await {
                         GuardDisconnect::Stopping => return,
                         GuardDisconnect::GuardDied => tracing::warn!("the guard exited; a new guard will take over"),
@@ -89,12 +107,10 @@ impl GuardLink {
                 Err(error) => {
                     let why = error_chain(&error);
                     self.update_outage(&why);
+                    self.guard
+                        .send_modify(|health| health.hang = health.outage.is_none().then(|| why.clone()));
                     if !std::mem::replace(&mut has_logged, true) {
-                        tracing::error!(
-                            error = why,
-                            "no guard is running: VMs cannot start, HA VMs are frozen, and this \
-                             host will stop sending heartbeats so that they fail over"
-                        );
+                        tracing::error!("{}", self.guard.borrow().warning().unwrap_or(why));
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
                 }

@@ -6,7 +6,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{BootId, Epoch, HostId, InstanceNonce, Placement, Session, SessionState};
-use rustix::process::test_kill_process;
+use rustix::process::{Signal, kill_process, test_kill_process};
 use uuid::Uuid;
 
 use super::place::{SOON, TestHost, at_a_place, pid_of, small};
@@ -117,6 +117,26 @@ fn a_host_whose_guard_cannot_come_back_falls_silent_until_one_runs_again() {
         place.mend_guard();
         let session = until_open(&place, 2).await;
         heartbeats(&place, session).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_guard_that_hangs_is_a_warning_until_it_is_killed() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, _) = place.create(small("some")).await;
+        place.until_running(vm).await;
+        let (place, guards) = (&place, place.processes_named("plasmavmc-guard"));
+        for (signal, is_expected) in [(Signal::STOP, true), (Signal::KILL, false)] {
+            guards.iter().for_each(|guard| kill_process(*guard, signal).unwrap());
+            let is_as_expected = |view: &ClusterView| {
+                let warnings = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value.facts.warnings;
+                let is_told = warnings.iter().any(|it| it.contains("the guard does not respond"));
+                (is_told == is_expected).then_some(())
+            };
+            place.until("the warning to change", 2 * SOON, is_as_expected).await;
+        }
         agent.stop().await;
     });
 }

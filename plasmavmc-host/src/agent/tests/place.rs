@@ -390,7 +390,7 @@ impl TestHost {
         std::fs::remove_dir(self.directory.join("guard/guard.lock")).unwrap();
     }
 
-    fn processes_named(&self, name: &str) -> Vec<Pid> {
+    pub fn processes_named(&self, name: &str) -> Vec<Pid> {
         // The kernel truncates process names to 15 characters.
         let name = &name[..name.len().min(15)];
         let is_it =
