@@ -6,7 +6,9 @@
 
 use std::path::Path;
 
-use plasmavmc_types::{Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskSerial, ShortName};
+use plasmavmc_types::{
+    Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskSerial, GuestOs, ShortName, VmSpec,
+};
 use serde_json::{Value, json};
 
 use super::names::{backing_nodes, backup_node, disk_device_id, disk_node, file_node, layer_node, top_node};
@@ -342,6 +344,7 @@ impl DiskAttachment {
 
 /// The device that the guest sees.
 pub(super) fn disk_device(
+    spec: &VmSpec,
     disk: &Disk,
     resources: &VmResources,
     attachment: DiskAttachment,
@@ -353,7 +356,11 @@ pub(super) fn disk_device(
         DiskBus::Sata => "ide-hd",
     };
     let is_write_back = !matches!(disk.cache, DiskCache::Writethrough | DiskCache::Directsync);
+    // The quorum driver drops discards, and passes on writes of zeros. Without UNMAP, Linux trims by WRITE SAME, and
+    // Windows not at all.
+    let trims_by_zeros = disk.bus == DiskBus::VirtioScsi && spec.is_replicated() && spec.os != GuestOs::Windows;
     let device = QemuObject::device(driver, disk_device_id(&disk.name))
+        .with_optional("max_unmap_size", trims_by_zeros.then_some(0))
         .with("drive", drive_node(disk, resources))
         .with("write-cache", if is_write_back { "on" } else { "off" })
         // A write error pauses the guest, which can continue once there is space again, or without the replica that

@@ -1,6 +1,6 @@
 //! The QMP arguments that add a device to a running VM: the same objects as on the command line.
 
-use plasmavmc_types::{Cdrom, Disk, DiskBus, MachineType, Nic, NicModel, NicNetwork};
+use plasmavmc_types::{Cdrom, Disk, DiskBus, MachineType, Nic, NicModel, NicNetwork, VmSpec};
 use serde_json::Value;
 
 use super::VmResources;
@@ -28,26 +28,28 @@ pub struct NicPlug {
 }
 
 /// Plugs a disk into a VM whose occupied PCI addresses are in `slots`, and records the disk's address there. If a
-/// command fails, [`PciSlots::release`] frees it again. `has_scsi`: whether the VM started with a SCSI disk.
+/// command fails, [`PciSlots::release`] frees it again. `spec` is that of the running VM.
 pub fn plug_disk(
-    machine: &MachineType,
+    spec: &VmSpec,
     slots: &mut PciSlots,
-    has_scsi: bool,
     disk: &Disk,
     resources: &VmResources,
 ) -> Result<DiskPlug, PreflightError> {
     let field = format!("disks[{}]", disk.name);
     let refuse = |problem| PreflightReason::NotHotPluggable { problem }.for_field(format!("{field}.bus"));
+    let has_scsi = spec.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
     let nodes = drive_nodes(disk, &field, resources)?;
     let attachment = match disk.bus {
-        DiskBus::VirtioBlk => DiskAttachment::Pci(slots.allocate(machine, HotplugKind::Disk, &disk.name, &field)?),
+        DiskBus::VirtioBlk => {
+            DiskAttachment::Pci(slots.allocate(&spec.machine, HotplugKind::Disk, &disk.name, &field)?)
+        }
         DiskBus::VirtioScsi if has_scsi => DiskAttachment::Scsi(None),
         DiskBus::VirtioScsi => return Err(refuse("the VM started without a SCSI controller; use virtio_blk")),
         DiskBus::Sata => return Err(refuse("SATA disks are only detected at boot; use virtio_blk")),
     };
     Ok(DiskPlug {
         nodes: nodes.into_iter().map(super::option::QemuObject::into_value).collect(),
-        device: disk_device(disk, resources, attachment, None).into_value(),
+        device: disk_device(spec, disk, resources, attachment, None).into_value(),
     })
 }
 

@@ -354,7 +354,7 @@ fn write_disks(
             DiskBus::VirtioBlk => DiskAttachment::Pci(find_slot(spec, slots, HotplugKind::Disk, &disk.name, field)?),
         };
         let boot_index = boot_index(spec, &disk.name);
-        arguments.push_json("-device", &disk_device(disk, resources, attachment, boot_index));
+        arguments.push_json("-device", &disk_device(spec, disk, resources, attachment, boot_index));
     }
     for (index, cdrom) in spec.cdroms.iter().enumerate() {
         for node in cdrom_nodes(cdrom, &format!("cdroms[{index}]"), resources)? {

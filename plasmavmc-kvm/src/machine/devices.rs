@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use plasmavmc_types::{Disk, DiskBus, Nic, ShortName, VmSpec, VmSpecFields};
+use plasmavmc_types::{Disk, Nic, ShortName, VmSpec, VmSpecFields};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -77,14 +77,13 @@ async fn try_add_disk(
 ) -> Result<(), MachineError> {
     check_name_unused(&editor.record.spec, &disk.name)?;
     let record = &mut editor.record;
-    let has_scsi = record.spec.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
     // A volume that the VM had before may have other layers by now.
     record
         .placed
         .images
         .retain(|old| !images.iter().any(|new| new.location == old.location));
     record.placed.images.extend(images);
-    let mut plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
+    let mut plug = plug_disk(&record.spec, &mut record.slots, &disk, &record.placed)?;
     if !replicas.is_empty() {
         plug.nodes.retain(|node| node["node-name"] != top_node(&disk.name));
         plug.nodes.extend(replicated_top_nodes(&disk, replicas));

@@ -207,7 +207,7 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
                 ..VmResources::default()
             };
             let disk = Disk::new(label(&format!("late{index}")), location, 8);
-            let plug = plug_disk(&spec.machine, &mut slots, false, &disk, &placed).unwrap();
+            let plug = plug_disk(&spec, &mut slots, &disk, &placed).unwrap();
             for node in plug.nodes {
                 running.ask("blockdev-add", node).await;
             }

@@ -554,6 +554,25 @@ mod slow {
         });
     }
 
+    #[test]
+    fn a_trim_of_a_scsi_disk_gives_space_back_on_all_hosts() {
+        with_a_witness(async |cluster, client| {
+            let mut request = with_disk("db", "default")?;
+            request.disks[0].set_bus(DiskBus::VirtioScsi);
+            request.direct_boot.get_or_insert_default().cmdline += " micro.sata";
+            (request.disks[0].size_mb, request.replicas) = (64, 2);
+            let vm = client.create_running(request).await?;
+            // One half is sealed, and is freed by the next merge.
+            let steps =
+                "fill() { guest db \"yes | dd of=/dev/sda bs=1M seek=$1 count=20 iflag=fullblock oflag=direct\"; }
+                use_less() { for host in 1 2; do (( $(du -sm ${POOLS[$host]} | cut -f1) < $1 )) || return; done; }
+                protected; put db one; fill 1; plasmavmc vm scrub db; fill 21; refuses '' use_less 40
+                guest db 'blkdiscard -o 1048576 -l 41943040 /dev/sda; sync /dev/sda'; soon use_less 30
+                plasmavmc vm scrub db; soon use_less 10; has db one; has db '' 5; identical";
+            script(cluster, cluster.host_index(&vm.host)?, steps).await
+        });
+    }
+
     /// Backups stay incremental throughout.
     fn migrate_grow_revert_and_fail_over(bus: DiskBus) {
         // Without the sampler of `with_a_witness`, which would count the two QEMUs of a migration.
