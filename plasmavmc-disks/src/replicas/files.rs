@@ -487,6 +487,7 @@ async fn report_stall(deps: &KeeperDeps, opened: &ReplicaExport) -> Option<()> {
     let primary = deps.cache.read(|view| view.vms.get(&vm)?.host())?;
     let request = ReportStallRequest {
         vm: vm.to_string(),
+        host: deps.host.to_string(),
         export: ReplicaName::parse_export_number(&opened.export)?,
     };
     let report = |mut client: NodeRpcClient| async move { client.report_stall(request).await };

@@ -180,7 +180,6 @@ impl Keepers {
         is_new: bool,
     ) -> Result<Option<SocketAddr>, KeeperError> {
         let disks = &self.deps.disks;
-        disks.ping_host(target.host).await?;
         match is_new
             && disks
                 .vm_paths(vm, &disks.created_spec(vm)?)
@@ -189,7 +188,8 @@ impl Keepers {
                 .await?
         {
             true => export_disk(target, disk, true).await,
-            false => Ok(None),
+            // This changes nothing. It is answered once a merge there has given way, before the guest is paused.
+            false => target.open(change_request(target, None)).await.map(|_| None),
         }
     }
 }

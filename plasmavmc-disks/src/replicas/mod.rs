@@ -187,8 +187,8 @@ struct KeeperShared {
     presence: Mutex<QemuPresence>,
     /// When this host last discarded the data of its replica for lack of space.
     discarded_at: Mutex<Option<tokio::time::Instant>>,
-    /// The number of the export whose host has last said that its disk hangs.
-    stalled_export: watch::Sender<u64>,
+    /// The host that has last said that the disk of its replica hangs, and the number of its export.
+    stalled_export: watch::Sender<Option<(HostId, u64)>>,
     /// Why the keeper is stuck, for users.
     problem: Mutex<Option<String>>,
 }
@@ -283,9 +283,9 @@ impl Keepers {
     }
 
     /// The host of a replica says that its disk hangs. It repeats that as long as it does.
-    pub fn on_replica_stalled(&self, vm: VmId, export: u64) {
+    pub fn on_replica_stalled(&self, vm: VmId, host: HostId, export: u64) {
         if let Some(handle) = self.handles.lock().get(&vm) {
-            handle.shared.stalled_export.send_replace(export);
+            handle.shared.stalled_export.send_replace(Some((host, export)));
         }
     }
 

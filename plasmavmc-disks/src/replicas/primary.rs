@@ -201,18 +201,20 @@ impl PrimaryReplicator {
     fn add_member(&mut self, host: HostId, name: ReplicaName) {
         // After a clean shutdown a replica returns under its old name. The cleanup would cut its new connection.
         self.detached.retain(|old| *old != name);
+        let (mut stalled, own) = (
+            self.shared.stalled_export.subscribe(),
+            name.export_number().map(|it| (host, it)),
+        );
+        let hangs = async move { while stalled.changed().await.is_ok() && *stalled.borrow() != own {} };
         let (vm, lost) = (
             self.machine.key().vm,
-            self.replication.wait_for_replica_loss(&name, self.stall_timeout),
+            self.replication.wait_for_replica_loss(&name, self.stall_timeout, hangs),
         );
         let disks = self.deps.disks.clone();
         let has_firmware_state = self.spec.has_firmware_state();
-        let (mut stalled, export) = (self.shared.stalled_export.subscribe(), name.export_number());
         let watch = Some(BackgroundResult::spawn(&self.shared, async move {
-            let has_stalled = async { while stalled.changed().await.is_ok() && Some(*stalled.borrow()) != export {} };
             let why = tokio::select! {
                 why = lost => why,
-                () = has_stalled => "the disk of the replica hangs".to_owned(),
                 Err(error) = disks.mirror_firmware_state(vm, host), if has_firmware_state => error_chain(&error),
             };
             tracing::warn!(%vm, %host, why, "replica lost");

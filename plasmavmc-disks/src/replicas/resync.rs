@@ -470,7 +470,7 @@ impl LayerSender<'_> {
         };
         tokio::select! {
             attached = attached => attached,
-            why = source.replication.wait_for_replica_loss(name, source.stall_timeout) => Err(KeeperError::Peer(why)),
+            why = source.replication.wait_for_replica_loss(name, source.stall_timeout, std::future::pending()) => Err(KeeperError::Peer(why)),
         }
     }
 }

@@ -228,7 +228,11 @@ impl Node for NodeService {
 
     async fn report_stall(&self, request: Request<ReportStallRequest>) -> RpcResult<ReportStallResponse> {
         let (keepers, request) = (self.local.keepers.as_ref().ok_or(ApiError::Witness)?, request.get_ref());
-        keepers.on_replica_stalled(parse_vm_id(&request.vm)?, request.export);
+        let host = request
+            .host
+            .parse()
+            .map_err(|_| Status::invalid_argument("invalid host ID"))?;
+        keepers.on_replica_stalled(parse_vm_id(&request.vm)?, host, request.export);
         Ok(Response::new(ReportStallResponse {}))
     }
 

@@ -16,9 +16,14 @@ use crate::qmp::{EventsError, QmpEvent, QmpEvents};
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Replication {
-    /// Returns why an attached replica is lost, once a write to it has failed or it has not responded for `timeout`. It
-    /// is then disconnected, so that nothing waits for it. Writes fail until it has left.
-    pub fn wait_for_replica_loss(&self, name: &ReplicaName, timeout: Duration) -> impl Future<Output = String> + use<> {
+    /// Returns why an attached replica is lost, once a write to it has failed, it has not responded for `timeout`, or
+    /// `hangs` has ended. It is then disconnected, so that nothing waits for it. Writes fail until it has left.
+    pub fn wait_for_replica_loss<F: Future<Output = ()>>(
+        &self,
+        name: &ReplicaName,
+        timeout: Duration,
+        hangs: F,
+    ) -> impl Future<Output = String> + use<F> {
         let (replication, name, mut events) = (self.clone(), name.clone(), self.qmp.events());
         async move {
             let nodes: Vec<String> = replication.disks.iter().map(|disk| name.node_name(disk)).collect();
@@ -31,6 +36,7 @@ impl Replication {
             };
             let reason = tokio::select! {
                 reason = failed => reason,
+                () = hangs => "the disk of the replica hangs".to_owned(),
                 reason = replication.wait_until_unresponsive(&nodes, timeout) => reason,
             };
             if let Err(error) = replication.disconnect_replicas(std::slice::from_ref(&name)).await {

@@ -493,6 +493,25 @@ mod slow {
         });
     }
 
+    /// A grow pauses the guest and flushes the replica, so nobody else can take that replica out meanwhile.
+    #[test]
+    fn a_change_of_disks_does_not_wait_for_a_replica_whose_disk_hangs() {
+        with(NamespaceCluster::build_with_volatile_pools(3), async |cluster| {
+            let client = cluster.client(0)?;
+            let id = client.create_running(journal_guest("db")?).await?.id;
+            let journal = Journal::follow(cluster, &id);
+            let (_, replica) = primary_and_replica(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
+            journal.until_more_writes().await?;
+            journal.take_longest_pause();
+            let hang = "trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL; plasmavmc vm update db --size 32M";
+            run_script(cluster, replica, hang).await?;
+            journal.until_more_writes().await?;
+            let pause = journal.take_longest_pause();
+            ensure!(pause < Duration::from_secs(5), "{pause:?}");
+            nothing_is_lost(cluster, &client, &id, &journal).await.map(drop)
+        });
+    }
+
     #[test]
     fn a_guest_goes_on_while_the_disk_of_its_replica_is_full() {
         let cluster = NamespaceCluster::build_with_disks(3, HostDiskKind::Limited { mib: 1024 }).unwrap();

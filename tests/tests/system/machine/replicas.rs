@@ -293,9 +293,10 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         );
         for fate in [Some(Signal::KILL), Some(Signal::STOP), None] {
             if let Some(signal) = fate {
-                let lost = scene
-                    .copies
-                    .wait_for_replica_loss(&replica.name, Duration::from_secs(1));
+                let lost =
+                    scene
+                        .copies
+                        .wait_for_replica_loss(&replica.name, Duration::from_secs(1), std::future::pending());
                 scene.signal_daemons(signal)?;
                 // A flush makes QEMU itself wait for a silent replica.
                 let flushed = scene.copies.flush_members(std::slice::from_ref(&replica.name));
