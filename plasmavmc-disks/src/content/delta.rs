@@ -207,6 +207,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_hole_in_the_place_of_data_is_not_taken_for_a_discard() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path().join("disk");
+        let qemu_img = QemuImg::find(None).await.unwrap();
+        let (disk, placed) = written_disk(&volume, &qemu_img).await;
+        let sealed = plasmavmc_kvm::layers::seal_offline(&qemu_img, &disk.name, &volume, &"a".repeat(32)).await;
+        sealed.unwrap();
+        let mut qemu_io = std::process::Command::new("qemu-io");
+        for cluster in 0..100 {
+            qemu_io.arg("-c").arg(format!("write {}k 4k", cluster * 64));
+        }
+        qemu_io.args(["-c", "write 32M 1M"]);
+        assert!(qemu_io.arg(&volume).output().unwrap().status.success());
+        let file = std::fs::File::options().write(true).open(&volume).unwrap();
+        let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(&file, hole, file.metadata().unwrap().len() - (512 << 10), 128 << 10).unwrap();
+        let (tools, chain) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap());
+        let reader = tools.open_delta(&disk, &placed, &chain, 1).await.unwrap();
+        assert_eq!(reader.remaining_bytes(), (100 + 16) * (64 << 10));
+        reader.close().await;
+    }
+
+    #[tokio::test]
     async fn a_layer_with_more_extents_than_a_window_keeps_is_read_completely() {
         let directory = tempfile::tempdir().unwrap();
         let volume = directory.path().join("disk");

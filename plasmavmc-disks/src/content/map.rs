@@ -33,7 +33,10 @@ pub struct Extent {
     pub depth: usize,
     /// Whether a layer has it, as data or as zeros.
     pub present: bool,
+    /// It reads as zeros without any data. A hole in the place of data is damage, and must be read and verified.
     pub zero: bool,
+    #[serde(default)]
+    data: bool,
     /// Where the data is in the file of that layer.
     pub offset: Option<u64>,
 }
@@ -174,7 +177,9 @@ async fn read_extents(
 ) -> io::Result<u64> {
     let mut end = 0;
     while let Some(line) = answer::read_line(&mut output, LINE_LIMIT).await? {
-        let extent: Extent = serde_json::from_str(String::from_utf8_lossy(&line).trim_matches(['[', ']', ',']))?;
+        let mut extent: Extent = serde_json::from_str(String::from_utf8_lossy(&line).trim_matches(['[', ']', ',']))?;
+        // QEMU looks for holes in a qcow2 file that is as sparse as subclusters make it.
+        extent.zero &= !extent.data;
         if extent.start != end {
             return Err(io::Error::other("the qemu-img map does not cover the whole disk"));
         }

@@ -41,7 +41,7 @@ use crate::firmware::FirmwareFiles;
 
 /// After so many bytes, a copy is flushed and the free space is checked.
 const FLUSH_BYTES: u64 = 64 << 20;
-const HOLE_BYTES: usize = 64 << 10;
+const HOLE_BYTES: usize = 4096;
 
 /// The files of one move.
 pub struct DiskMover<'a> {
