@@ -115,7 +115,7 @@ pub struct DiskFiles {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LayerFile {
     pub used_bytes: u64,
-    /// The size of all clusters that it has data in. Checksums and resyncs read whole clusters.
+    /// The size of all clusters that it has ever had data in. Checksums and resyncs read whole clusters.
     pub cluster_bytes: u64,
     /// It also belongs to replaced disks.
     pub has_other_link: bool,
@@ -219,6 +219,8 @@ pub enum Action {
 pub struct Merge {
     pub upper: LayerName,
     pub lower: String,
+    /// The layers directly below that nobody keeps either, newest first.
+    pub below: Vec<String>,
     pub step: MergeStep,
     pub urgency: Urgency,
     /// The first step verifies the clusters that are about to be overwritten. Damage fails it, and makes a scrub due.
@@ -247,7 +249,8 @@ pub enum Outcome {
     Interrupted,
     /// The VM starts or stops, or the host has too much of such work.
     Postponed,
-    /// There is no room for a merge. The lower layer has given up what the upper one covers, which frees as much.
+    /// There is no room for a merge. The lower layer and those below it have given up what is covered, which frees as much.
+    /// The upper one has all their checksums, so they must not be merged with each other.
     Trimmed,
     Compared(compare::Comparison),
     Verified(Verification),

@@ -373,8 +373,15 @@ fn a_disk_does_not_grow_by_what_fits_on_only_one_host() {
 
 #[test]
 fn a_merge_without_room_is_tried_once_in_a_round_and_is_no_problem() {
+    let mut found = files(100, true);
+    let (lowest, lower) = ("lowest".to_owned(), found[0].layers["lower"]);
+    found[0].layers.insert(lowest.clone(), lower);
+    found[0]
+        .tree
+        .0
+        .extend([("lower".to_owned(), Some(lowest.clone())), (lowest, None)]);
     let actions = round(&mut Owner::default(), &running(), 0, |action| match action {
-        Action::Inspect => Outcome::Inspected(files(100, true)),
+        Action::Inspect => Outcome::Inspected(found.clone()),
         Action::Merge(_) => Outcome::Trimmed,
         _ => Outcome::Done,
     });

@@ -278,8 +278,13 @@ impl Owner {
 
     fn record_merge(&mut self, merge: &Merge, outcome: &Outcome) {
         if *outcome == Outcome::Trimmed {
-            let (disk, tag) = (merge.upper.disk.clone(), merge.lower.clone());
-            self.round.trimmed.insert(LayerName { disk, tag });
+            let name = |tag: &String| LayerName {
+                disk: merge.upper.disk.clone(),
+                tag: tag.clone(),
+            };
+            self.round
+                .trimmed
+                .extend(merge.below.iter().chain([&merge.lower]).map(name));
         }
         let step = match (merge.step, outcome) {
             (MergeStep::MoveChecksums, Outcome::Done) => Some(MergeStep::Copy),
@@ -325,7 +330,12 @@ fn next_compaction(input: &OwnerInput<'_>, disk: &DiskFiles, kept: &BTreeSet<Str
     for tag in disk.tree.chain(ACTIVE) {
         let (file, tag) = (disk.layers.get(tag)?, tag.to_owned());
         kept.extend(file.has_other_link.then(|| tag.clone()));
-        let used_bytes = file.used_bytes;
+        // A layer that was trimmed must not look empty.
+        let used_bytes = if tag == ACTIVE {
+            file.used_bytes
+        } else {
+            file.cluster_bytes
+        };
         chain.push(Layer { tag, used_bytes });
     }
     Some(match snapshots::next_compaction(&chain, &kept, disk.headroom_bytes)? {
@@ -333,6 +343,9 @@ fn next_compaction(input: &OwnerInput<'_>, disk: &DiskFiles, kept: &BTreeSet<Str
         CompactionStep::Merge(index) => Action::Merge(Merge {
             upper: disk.name_of(&chain[index - 1].tag),
             lower: chain[index].tag.clone(),
+            below: (chain[index + 1..].iter().map(|it| it.tag.clone()))
+                .take_while(|tag| !kept.contains(tag))
+                .collect(),
             step: MergeStep::MoveChecksums,
             urgency: urgency(input, chain[index - 1].used_bytes),
             checks_lower: false,

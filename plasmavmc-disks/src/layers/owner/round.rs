@@ -141,8 +141,8 @@ impl<'a> Round<'a> {
                 return Ok(Outcome::Interrupted);
             }
             Action::Merge(merge) => match self.begin_merge(merge).await? {
-                None => return Ok(Outcome::Trimmed),
-                merging => self.merge = merging,
+                Ok(merging) => self.merge = Some(merging),
+                Err(outcome) => return Ok(outcome),
             },
             _ => return self.work_on_files(action).await,
         }
@@ -340,16 +340,55 @@ impl<'a> Round<'a> {
         Ok(found)
     }
 
-    /// Until a merge has ended, what the lower layer lacks is in the pool twice. If the pool cannot spare that, this
-    /// returns what the lower layer can give up instead.
-    async fn overlap_unless_room(&self, disk: &Disk, pair: [&VolumeLayer; 2]) -> Result<Option<Overlap>, DisksError> {
+    /// Until a merge has ended, what the lower layer lacks is in the pool twice.
+    async fn has_room_for(&self, disk: &Disk, pair: &[VolumeLayer]) -> Result<bool, DisksError> {
         let (paths, upper) = (&self.files()?.paths, pair[0].path.clone());
         let space = paths.run_io(disk, pool_space).await?;
         if space::has_room_for_merge(paths.run_io(disk, move |_| layers::cluster_bytes(&upper)).await?, space) {
-            return Ok(None);
+            return Ok(true);
         }
         let overlap = self.disks.disk_tools().overlap(disk, &paths.0, pair).await?;
-        Ok(Some(overlap).filter(|it| !space::has_room_for_merge(it.growth_bytes, space)))
+        Ok(space::has_room_for_merge(overlap.growth_bytes, space))
+    }
+
+    /// What the lower ones of these adjacent layers can give up.
+    async fn plan_trim(&self, disk: &Disk, run: &[VolumeLayer]) -> Result<Vec<Overlap>, DisksError> {
+        let (placed, tools, mut found) = (&self.files()?.paths.0, self.disks.disk_tools(), Vec::new());
+        for lowest in 1..run.len() {
+            found.push(tools.overlap(disk, placed, &run[..=lowest]).await?);
+        }
+        found.retain(Overlap::frees_space);
+        // Damaged metadata may point to the place of other data.
+        for layer in Vec::from_iter(run.iter().filter(|_| !found.is_empty())) {
+            if !tools.check_layer(disk, placed, layer.clone()).await? {
+                return Err(DisksError::DamagedLayer(layer.path.clone()));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn trim(&self, disk: &Disk, run: &[VolumeLayer]) -> Result<Outcome, DisksError> {
+        let Some(overlaps) = self.unless_needed(self.plan_trim(disk, run)).await? else {
+            return Ok(Outcome::Interrupted);
+        };
+        if !overlaps.is_empty() {
+            let tags = Vec::from_iter(run.iter().map(|layer| layer_tag(layer).to_owned()));
+            self.files()?.paths.flush_layers(disk, tags.clone()).await?;
+            let sealed = self.sealed(&disk.name).await?;
+            for lower in Vec::from_iter(tags[1..].iter().map(|tag| sealed.table(tag))) {
+                sealed.table(&tags[0]).run_io(move |upper| upper.absorb(&lower)).await?;
+            }
+        }
+        for overlap in overlaps {
+            overlap.trim().await.map_err(|error| match disk.own_volume() {
+                Some(volume) => {
+                    let why = format!("has no room to merge layers, and cannot free their old data ({error})");
+                    DisksError::NoSpace(volume.pool, why)
+                }
+                None => error.into(),
+            })?;
+        }
+        Ok(Outcome::Trimmed)
     }
 
     async fn seal(&self, below: &LayerName) -> Result<(), DisksError> {
@@ -378,40 +417,22 @@ impl<'a> Round<'a> {
         Ok(is_intact.is_some())
     }
 
-    /// `None`: there is no room, and the lower layer was trimmed instead.
-    async fn begin_merge(&self, merge: &Merge) -> Result<Option<Merging>, DisksError> {
+    /// The error of the inner result ends the merge before it has begun.
+    async fn begin_merge(&self, merge: &Merge) -> Result<Result<Merging, Outcome>, DisksError> {
         let slot = take_slot(&self.disks.owners.merge_slots, merge.urgency)?;
         let (paths, disk) = (&self.files()?.paths, self.disk(&merge.upper.disk)?);
         let layers = paths.layers(disk).await?;
-        let is_pair = |pair: &[VolumeLayer]| pair.iter().map(layer_tag).eq([&merge.upper.tag, &merge.lower]);
-        let index = 1 + layers.windows(2).position(is_pair).ok_or(DisksError::VmInTransition)?;
-        let overlap = self
-            .overlap_unless_room(disk, [&layers[index - 1], &layers[index]])
-            .await?;
-        let sealed = self.sealed(&disk.name).await?;
-        let (upper, lower) = (sealed.table(&merge.upper.tag), sealed.table(&merge.lower));
-        let move_checksums = upper.run_io(move |upper| upper.absorb(&lower));
-        if let Some(overlap) = overlap {
-            // Damaged metadata may point to the place of other data.
-            for layer in &layers[index - 1..=index] {
-                if !self
-                    .disks
-                    .disk_tools()
-                    .check_layer(disk, &paths.0, layer.clone())
-                    .await?
-                {
-                    return Err(DisksError::DamagedLayer(layer.path.clone()));
-                }
-            }
-            paths.flush_layers(disk, vec![merge.upper.tag.clone()]).await?;
-            move_checksums.await?;
-            return match (overlap.trim().await, disk.own_volume()) {
-                (Err(error), Some(volume)) => {
-                    let why = format!("has no room to merge layers, and cannot free their old data ({error})");
-                    Err(DisksError::NoSpace(volume.pool, why))
-                }
-                (trimmed, _) => Ok(trimmed.map(|()| None)?),
-            };
+        let tags = Vec::from_iter([&merge.upper.tag, &merge.lower].into_iter().chain(&merge.below));
+        let is_run = |run: &[VolumeLayer]| run.iter().map(layer_tag).eq(tags.iter().copied());
+        let index = 1 + layers
+            .windows(tags.len())
+            .position(is_run)
+            .ok_or(DisksError::VmInTransition)?;
+        let run = &layers[index - 1..][..tags.len()];
+        match self.unless_needed(self.has_room_for(disk, &run[..2])).await? {
+            None => return Ok(Err(Outcome::Interrupted)),
+            Some(false) => return self.trim(disk, run).await.map(Err),
+            Some(true) => {}
         }
         let open = match self.open_disk(disk).await? {
             Some(open) => open,
@@ -425,8 +446,13 @@ impl<'a> Round<'a> {
                 }
             }
         };
-        move_checksums.await?;
-        Ok(Some(Merging {
+        let sealed = self.sealed(&disk.name).await?;
+        let lower = sealed.table(&merge.lower);
+        sealed
+            .table(&merge.upper.tag)
+            .run_io(move |upper| upper.absorb(&lower))
+            .await?;
+        Ok(Ok(Merging {
             disk: open,
             layers,
             index,
@@ -523,11 +549,10 @@ fn inspect_layers(
 ) -> std::io::Result<(BTreeMap<String, LayerFile>, FilesystemSpace)> {
     let mut found = BTreeMap::new();
     for (tag, table) in tables {
-        let path = layers::layer_path(volume, &tag);
-        let file = path.symlink_metadata()?;
+        let file = layers::layer_path(volume, &tag).symlink_metadata()?;
         let layer = LayerFile {
             used_bytes: file.blocks() * 512,
-            cluster_bytes: layers::cluster_bytes(&path)?,
+            cluster_bytes: file.len(),
             has_other_link: file.nlink() > 1,
             table: table.state()?,
         };

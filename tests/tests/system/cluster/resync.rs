@@ -530,11 +530,15 @@ mod slow {
             let steps = r#"old=$(mktemp -dp .); cp -a $POOL $old/pool; mount -t tmpfs -o size=400M pool $POOL; cp -a $old/pool/. $POOL
                 create --disk pool=default,size=256M,cache=writeback
                 io 1 'write -P 1 0 100M'; plasmavmc vm snapshot create db one
+                io 1 'write -P 3 200M 50M'; plasmavmc vm snapshot create db between
                 io 1 'write -P 2 20M 160M'; plasmavmc vm snapshot create db two
-                head -c 100M /dev/zero >$POOL/filler; plasmavmc vm snapshot delete db one
+                head -c 50M /dev/zero >$POOL/filler; plasmavmc vm snapshot delete db between; plasmavmc vm snapshot delete db one
                 uses_less() { (( $(du -sm $POOL | cut -f1) < $1 )); }
-                check() { io 1 'read -P 1 0 20M' -rU; io 1 'read -P 2 20M 160M' -rU; says 'no damage' plasmavmc vm scrub db; }
-                soon uses_less 290; layers . 2; check; [[ $(plasmavmc cluster status) != *merge* ]]
+                check() {
+                    for read in '1 0 20M' '2 20M 160M' '3 200M 50M'; do io 1 "read -P $read" -rU; done
+                    says 'no damage' plasmavmc vm scrub db
+                }
+                soon uses_less 290; layers . 3; check; [[ $(plasmavmc cluster status) != *merge* ]]
                 mount -o remount,size=1G $POOL; plasmavmc vm snapshot delete db two
                 is_merged() { (( $(find $POOL -name '*layer-*' -size +1M | wc -l) == 1 )); }
                 soon is_merged; check"#;
