@@ -78,7 +78,7 @@ impl StallWatch {
             (self.daemons, self.listed_after_starts) = (find_daemons()?, starts);
         }
         let (before, now, mut stalled) = (std::mem::take(&mut self.waiting), Instant::now(), Vec::new());
-        for (opened, lifeline) in self.daemons.iter().filter(|(opened, _)| is_ours(&opened.path)) {
+        for (opened, lifeline) in &self.daemons {
             let mut hangs = false;
             for thread in thread_statuses(opened.pid).filter(|thread| thread.state == 'D') {
                 let key = (opened.pid, thread.id, thread.sleeps);
@@ -86,6 +86,8 @@ impl StallWatch {
                 self.waiting.insert(key, since);
                 hangs |= now - since >= STALL_THRESHOLD;
             }
+            // This reads files, so it is asked last.
+            hangs = hangs && is_ours(&opened.path);
             if hangs && self.stopped.insert(opened.pid) {
                 lifeline.stop()?;
             } else if !hangs && self.stopped.remove(&opened.pid) {
