@@ -43,7 +43,8 @@ pub(super) struct DiskChange {
     pub disk: Disk,
     /// The replicas that have exported a new disk. The others leave the set first.
     pub exports: BTreeMap<ReplicaName, SocketAddr>,
-    pub answer: oneshot::Sender<Result<(), MachineError>>,
+    /// The outer error is that of a replica.
+    pub answer: oneshot::Sender<Result<Result<(), MachineError>, String>>,
 }
 
 /// The replicas in the set of a VM on this host.
@@ -119,8 +120,8 @@ pub(super) async fn remove_detached_volumes(deps: Arc<KeeperDeps>, vm: VmId, run
 }
 
 impl Keepers {
-    /// Executes a command, also on the replicas if it adds or resizes a disk. After the outer error, nothing has changed,
-    /// and a later try can succeed.
+    /// Executes a command, also on the replicas if it adds or resizes a disk. After the outer error, a later try
+    /// can succeed.
     pub async fn change_devices(
         &self,
         machine: &Machine,
@@ -168,7 +169,8 @@ impl Keepers {
             .requests
             .try_send(KeeperRequest::ChangeDisk(Box::new(change)));
         let changed = timeout(READY_TIMEOUT, answered).await.ok().and_then(Result::ok);
-        changed.ok_or_else(|| StorageError::Replication("the replicas are busy".to_owned()))
+        let changed = changed.unwrap_or_else(|| Err("the replicas are busy".to_owned()));
+        changed.map_err(StorageError::Replication)
     }
 
     /// Returns the address at which the replica exports a new disk. `None`: it is not new, or needs a resync.

@@ -5,6 +5,7 @@
 //! matter how far the change got.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -267,40 +268,39 @@ impl PrimaryReplicator {
         if has_leaving {
             return Ok(Some(change));
         }
-        self.clean_up_detached().await?;
-        let DiskChange {
-            command,
-            disk,
-            exports,
-            answer,
-        } = change;
-        let changed = match command {
-            command if self.members.is_empty() => self.machine.change_devices(command).await,
-            HotplugCommand::AddDisk {
-                disk: added, images, ..
-            } => {
-                let replicas = self.replica_names();
-                // An earlier try may have left its connections.
-                self.replication.disconnect_disk(&disk, &replicas).await?;
-                for (name, address) in exports.iter().filter(|(name, _)| replicas.contains(name)) {
-                    self.replication.connect_disk(name, &disk, *address).await?;
-                }
-                let command = HotplugCommand::AddDisk {
-                    disk: added,
-                    images,
-                    replicas,
-                };
-                self.machine.change_devices(command).await
-            }
-            command => {
-                let _delays_pause = self.machine.inhibit_user_pause().await;
-                let grown = self.grow_disk(replica_set, &disk, command).await;
-                grown.map_err(|error| self.on_change_failed(error))?
-            }
+        let changed = self
+            .execute_change(replica_set, change.command, &change.disk, &change.exports)
+            .await;
+        let (answer, outcome) = match changed {
+            Ok(changed) => (Ok(changed), Ok(None)),
+            Err(error) => (Err(error_chain(&error)), Err(error)),
         };
         // The caller may have given up. It then finds the disk as it is.
-        let _ = answer.send(changed);
-        Ok(None)
+        let _ = change.answer.send(answer);
+        outcome
+    }
+
+    async fn execute_change(
+        &mut self,
+        replica_set: &ReplicaSet<'_>,
+        mut command: HotplugCommand,
+        disk: &Disk,
+        exports: &BTreeMap<ReplicaName, SocketAddr>,
+    ) -> Result<Result<(), MachineError>, KeeperError> {
+        self.clean_up_detached().await?;
+        if let HotplugCommand::AddDisk { replicas, .. } = &mut command {
+            *replicas = self.replica_names();
+            // An earlier try may have left its connections.
+            self.replication.disconnect_disk(disk, replicas).await?;
+            for (name, address) in exports.iter().filter(|(name, _)| replicas.contains(name)) {
+                self.replication.connect_disk(name, disk, *address).await?;
+            }
+        } else if !self.members.is_empty() {
+            let _delays_pause = self.machine.inhibit_user_pause().await;
+            let grown = self.grow_disk(replica_set, disk, command).await;
+            return grown.map_err(|error| self.on_change_failed(error));
+        }
+        Ok(self.machine.change_devices(command).await)
     }
 
     /// Neither QEMU nor a storage daemon resizes a disk that is connected to the other. The guest stays paused.
