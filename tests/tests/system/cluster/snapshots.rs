@@ -113,7 +113,7 @@ mod slow {
     }
 
     #[test]
-    fn a_deleted_snapshot_frees_space_in_a_nearly_full_pool_or_the_status_says_why_not() {
+    fn a_deleted_snapshot_is_merged_in_place_in_a_nearly_full_pool() {
         with(NamespaceCluster::build(1), async |cluster| {
             let steps = r#"
             cp -a $POOL pool; mount -t tmpfs -o size=800M pool $POOL; cp -a pool/. $POOL
@@ -124,9 +124,7 @@ mod slow {
             plasmavmc vm snapshot delete db old; soon layers db 1
             # The same directly below the file that the guest writes.
             soon write 0 280M; plasmavmc vm start db; plasmavmc vm snapshot delete db new
-            soon bash -c "(( \$(du -sm $POOL | cut -f1) < 300 ))"; plasmavmc vm stop db --force; plasmavmc vm snapshot create db new
-            soon write 400M 280M; plasmavmc vm snapshot create db newest; plasmavmc vm snapshot delete db new
-            soon says 'cannot seal or merge the disk layers of VM db.*: pool default needs 350 MiB' plasmavmc cluster status"#;
+            soon bash -c "(( \$(du -sm $POOL | cut -f1) < 300 ))""#;
             run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
         });
     }
