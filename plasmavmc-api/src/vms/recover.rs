@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::replicas::accept::accept_stale_replica;
+use plasmavmc_core::replicas::accept::{accept_stale_replica, entry_of_files};
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
@@ -67,7 +67,7 @@ fn recovery_transaction(
         .map_err(|error| rejection(Reason::NoReplica, error.to_string()))?;
     let dated =
         |since: &str| format!("dates from {since}: everything that VM {name} has written since then would be lost");
-    let loss = match replica_set.replica(host) {
+    let loss = match entry_of_files(&replica_set, host, files) {
         Some(replica) if replica.is_stale() => dated(&format_time(replica.left_at_ms)),
         Some(_) => format!("is up to date, but a scrub found damaged data in it, which VM {name} would read"),
         None => dated("the backup that its pool was restored from"),

@@ -23,6 +23,14 @@ pub enum AcceptReplicaError {
     CounterExhausted,
 }
 
+/// The entry of the record for these files of a host. `None`: their pool was restored from a backup. The host may have got a
+/// new entry since, for a sync that has not begun.
+pub fn entry_of_files<'a>(set: &ReplicaSet<'a>, host: HostId, files: Option<ReplicaEpoch>) -> Option<&'a Replica> {
+    let is_newer =
+        |it: &Replica| it.state == ReplicaState::Syncing && it.is_incomplete && files.is_some_and(|id| id != it.id);
+    set.replica(host).filter(|replica| !is_newer(replica))
+}
+
 /// Promotes the stale replica on a host. The operator has confirmed that the primary is powered off, and the host has
 /// reported the replica id of its `files`. The record may no longer list them if their pool was restored from a backup.
 /// Newer replicas are preserved when they come back.
@@ -43,7 +51,8 @@ pub fn accept_stale_replica(
     }
     let boot = set.boot_id(host).filter(|_| set.has_open_session(host));
     let boot = boot.ok_or_else(|| AcceptReplicaError::HostOffline(name(host)))?;
-    let id = match (set.replica(host), files) {
+    let entry = entry_of_files(set, host, files);
+    let id = match (entry, files) {
         (Some(replica), _) if replica.state == ReplicaState::Syncing && replica.is_incomplete => {
             return Err(AcceptReplicaError::Incomplete(name(host)));
         }
@@ -57,7 +66,7 @@ pub fn accept_stale_replica(
     let mut newer = Vec::new();
     for (at, replica) in &mut next.replicas {
         // A stale replica may still be newer than files restored from a backup.
-        if is_in(replica) || replica.is_stale() && set.replica(host).is_none() {
+        if is_in(replica) || replica.is_stale() && entry.is_none() {
             replica.state = ReplicaState::Diverged;
             newer.push(*at);
         }

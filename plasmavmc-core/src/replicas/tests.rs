@@ -655,6 +655,18 @@ fn a_loss_is_accepted_only_for_an_older_copy_that_is_whole() {
 }
 
 #[test]
+fn files_from_a_backup_are_accepted_although_their_host_was_given_a_new_replica() {
+    let restored = with(cluster(Some(ReplicaState::Syncing)), |copies| {
+        copies.replicas.retain(|host, _| *host == host_id(3));
+    });
+    let restored = with_copy(restored, 3, |copy| copy.is_incomplete = true);
+    let older = ReplicaEpoch::from_raw(2);
+    let write = accept_stale_replica(&known(&restored), host_id(3), Some(older)).unwrap();
+    let (copies, owner) = committed(&restored, &write);
+    assert_eq!((owner, copies.replicas[&owner].id), (host_id(3), older));
+}
+
+#[test]
 fn files_from_a_backup_are_accepted_and_no_other_copy_is_overwritten_for_them() {
     let restored = with(cluster(Some(ReplicaState::OutOfSync)), |copies| {
         copies.replicas.retain(|host, _| *host == host_id(3));
