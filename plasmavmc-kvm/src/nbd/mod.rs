@@ -16,10 +16,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A flush may have to write gigabytes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
 
-const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
-const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+pub(crate) const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
+pub(crate) const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 /// Fixed newstyle negotiation, without zero padding.
-const HANDSHAKE_FLAGS: u32 = 3;
+pub(crate) const HANDSHAKE_FLAGS: u32 = 3;
 const OPT_EXPORT_NAME: u32 = 1;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const REPLY_MAGIC: u32 = 0x6744_6698;

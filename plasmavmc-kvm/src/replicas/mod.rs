@@ -23,6 +23,7 @@
 mod change;
 pub(crate) mod graph;
 pub(crate) mod key;
+mod probe;
 mod replica;
 mod sync;
 mod watch;

@@ -2,14 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use plasmavmc_types::Disk;
 use serde_json::{Value, json};
-use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
+use super::probe::NbdProbe;
 use super::replica::{ReplicaEndpoint, ReplicaName};
 use super::{COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::top_node;
@@ -19,8 +16,6 @@ const WRITES_BITMAP: &str = "writes";
 const BITMAP_GRANULARITY_BYTES: u64 = 1 << 30;
 /// With a pre-shared key, GnuTLS would choose ChaCha20, which takes twice the processor time of AES.
 const CIPHERS: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM:+CHACHA20-POLY1305";
-/// What every NBD server sends first, before any encryption.
-const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
 
 /// The sizes and bitmaps of block nodes.
 pub(super) struct BlockNodes(BTreeMap<String, Value>);
@@ -137,7 +132,8 @@ impl Replication {
         address: SocketAddr,
     ) -> Result<(), ReplicationError> {
         // QEMU does nothing else while it connects.
-        probe_nbd(address, COMMAND_TIMEOUT)
+        NbdProbe::new(address)
+            .check(COMMAND_TIMEOUT)
             .await
             .map_err(|problem| ReplicationError::Unreachable {
                 address,
@@ -178,16 +174,4 @@ impl Replication {
         }
         Ok(())
     }
-}
-
-pub(super) async fn probe_nbd(address: SocketAddr, time_limit: Duration) -> std::io::Result<()> {
-    let greet = async {
-        let mut magic = [0; NBD_MAGIC.len()];
-        TcpStream::connect(address).await?.read_exact(&mut magic).await?;
-        match magic == *NBD_MAGIC {
-            true => Ok(()),
-            false => Err(std::io::Error::other("the peer is not an NBD server")),
-        }
-    };
-    timeout(time_limit, greet).await?
 }

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::sync::probe_nbd;
+use super::probe::NbdProbe;
 use super::{ReplicaName, Replication};
 use crate::argv::disk_node;
 use crate::qmp::{EventsError, QmpEvent, QmpEvents};
@@ -54,12 +54,12 @@ impl Replication {
         let Some(addresses) = addresses.collect::<Option<Vec<SocketAddr>>>() else {
             return "QEMU did not report the address of the replica".to_owned();
         };
+        let mut probes = Vec::from_iter(addresses.into_iter().map(NbdProbe::new));
         loop {
-            let probes = addresses.iter().map(|address| probe_nbd(*address, timeout));
-            if let Err(error) = try_join_all(probes).await {
+            if let Err(error) = try_join_all(probes.iter_mut().map(|probe| probe.check(timeout))).await {
                 return format!("the replica is not responding: {error}");
             }
-            sleep(PROBE_INTERVAL).await;
+            sleep(until_next_probe()).await;
         }
     }
 
@@ -79,6 +79,12 @@ impl Replication {
             }
         }
     }
+}
+
+/// All replicas are probed at the same moment, so that an idle host wakes up once for them.
+fn until_next_probe() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    PROBE_INTERVAL - Duration::from_nanos(now.tv_nsec.unsigned_abs() % u64::from(PROBE_INTERVAL.subsec_nanos()))
 }
 
 /// The next event. A failure that is missed is reported again when the guest retries its write.
