@@ -47,14 +47,15 @@ pub(super) struct DiskChange {
     pub answer: oneshot::Sender<Result<Result<(), MachineError>, String>>,
 }
 
-/// The replicas in the set of a VM on this host.
+/// The replicas in the set of a VM on this host, unless their hosts are fenced.
 fn members(deps: &Arc<KeeperDeps>, vm: VmId, spec: &VmSpec) -> Vec<ResyncTarget> {
     let view = deps.cache.read(|view| view.subset_for_vm(vm));
     let set = ReplicaSet::for_vm(&view, vm).filter(|set| set.primary() == deps.host);
     let targets = set.iter().flat_map(|set| {
         let target =
             |(host, replica): (HostId, &Replica)| ResyncTarget::new(deps, set, spec, host, replica.export).ok();
-        set.set_members_except(deps.host).filter_map(target)
+        let members = set.set_members_except(deps.host);
+        members.filter(|(host, _)| set.is_in_sync(*host)).filter_map(target)
     });
     targets.collect()
 }

@@ -260,8 +260,8 @@ impl PrimaryReplicator {
         let is_new = matches!(change.command, HotplugCommand::AddDisk { .. });
         let mut has_leaving = self.joins.resync().is_some();
         self.end_join(None);
-        for member in self.members.values_mut() {
-            if is_new && !change.exports.contains_key(&member.name) {
+        for (host, member) in &mut self.members {
+            if !replica_set.is_in_sync(*host) || is_new && !change.exports.contains_key(&member.name) {
                 (member.watch, has_leaving) = (None, true);
             }
         }

@@ -493,6 +493,23 @@ mod slow {
         });
     }
 
+    #[test]
+    fn disks_change_without_a_replica_whose_server_stays_down() {
+        with_a_witness(async |cluster, client| {
+            let id = client.create_running(without_guest()).await?.id;
+            let (owner, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
+            cluster.server(replica).ok_or(anyhow::anyhow!("no server"))?.kill();
+            let steps = r#"plasmavmc vm update db --size 16M --disk pool=default,size=8M
+                is_done() { [[ $(plasmavmc vm get db) != *'will be retried'* ]]; }; soon is_done"#;
+            run_script(cluster, owner, steps).await?;
+            cluster.start_server(replica, &[])?;
+            let vm = until_protected(&client, &id).await?;
+            let header = std::fs::read(disk_file(cluster, replica, &vm))?;
+            ensure!(header[24..32] == (16_u64 << 20).to_be_bytes());
+            Ok(())
+        });
+    }
+
     /// A grow pauses the guest and flushes the replica, so nobody else can take that replica out meanwhile.
     #[test]
     fn a_change_of_disks_does_not_wait_for_a_replica_whose_disk_hangs() {
