@@ -352,7 +352,7 @@ fn the_vms_of_a_pool_share_its_headroom_and_the_status_warns_before_it_is_gone()
         assert_eq!(space::headroom_share(&set, 1000), share);
         let found = space::problems(&cluster.view, |_| false);
         assert_eq!(found.len(), warnings, "{found:?}");
-        let figures = "has 70 MiB to spare, and its replicated VMs need 80 MiB";
+        let figures = "is 70 MiB above its reserve, and its replicated VMs need 80 MiB";
         assert!(found.values().all(|it| it.text.contains(figures)), "{found:?}");
     }
     assert_eq!(space::problems(&with_headroom(8, [500, 70]).view, |_| true).len(), 1);
@@ -360,15 +360,19 @@ fn the_vms_of_a_pool_share_its_headroom_and_the_status_warns_before_it_is_gone()
 
 #[test]
 fn a_disk_does_not_grow_by_what_fits_on_only_one_host() {
-    let cluster = with_headroom(1, [500, 70]);
-    let spec = cluster.view.vm_record(vm_id(1)).unwrap().spec();
-    let check = |size_mb| {
+    let check = |headroom_mb, size_mb| {
+        let cluster = with_headroom(1, headroom_mb);
+        let spec = cluster.view.vm_record(vm_id(1)).unwrap().spec();
         let grown = spec.edit(|fields| fields.disks[0].size_mb = size_mb).unwrap();
         space::check_growth(&cluster.view, vm_id(1), &grown)
     };
-    assert!(check(108).is_some_and(|why| why.contains("by 100 MiB") && why.contains("only 70 MiB")));
+    assert!(check([100, 70], 108).is_some_and(|why| why.contains("have 108 MiB") && why.contains("only 78 MiB")));
+    assert!(check([500, 70], 2000).is_some());
     // Pools are thin.
-    assert_eq!([check(8), check(78), check(2000)], [None, None, None]);
+    assert_eq!(
+        [8, 78, 2000].map(|size_mb| check([100, 70], size_mb)),
+        [None, None, None]
+    );
 }
 
 #[test]

@@ -78,18 +78,11 @@ fn reported_space(size_mb: u64, free_mb: u64) -> FilesystemSpace {
     }
 }
 
-/// In MiB. `None`: the host does not report the size of this pool.
-fn headroom_mb(view: &ClusterView, host: HostId, pool: &PoolName) -> Option<u64> {
-    let place = view
-        .hosts
-        .get(&host)?
-        .heartbeat
-        .as_ref()?
-        .value
-        .facts
-        .pool_places
-        .get(pool)?;
-    (place.size_mb > 0).then(|| reported_space(place.size_mb, place.free_mb).headroom_bytes() >> 20)
+/// `None`: the host does not report the size of this pool.
+fn pool_space(view: &ClusterView, host: HostId, pool: &PoolName) -> Option<FilesystemSpace> {
+    let facts = &view.hosts.get(&host)?.heartbeat.as_ref()?.value.facts;
+    let place = facts.pool_places.get(pool).filter(|place| place.size_mb > 0)?;
+    Some(reported_space(place.size_mb, place.free_mb))
 }
 
 /// The hosts that keep the disks of a VM with replicas.
@@ -134,13 +127,14 @@ pub fn headroom_share(set: &ReplicaSet<'_>, headroom_bytes: u64) -> u64 {
 pub fn problems(view: &ClusterView, is_open: impl Fn(&str) -> bool) -> BySubject<Problem> {
     let problem = |((host, pool), sizes_mb): ((HostId, PoolName), Vec<u64>)| {
         view.open_session_epoch(host)?;
-        let (name, spare_mb) = (view.host_name(host), headroom_mb(view, host, &pool)?);
+        let (name, space) = (view.host_name(host), pool_space(view, host, &pool)?);
+        let (free_mb, spare_mb) = (space.free_bytes >> 20, space.headroom_bytes() >> 20);
         let key = format!("replica space in {pool} on {name}");
         let needed_mb: u64 = sizes_mb.iter().map(|size_mb| WORKING_SPACE_MB.min(*size_mb)).sum();
         let text = format!(
-            "pool {pool} on {name} has {spare_mb} MiB to spare, and its replicated VMs need {needed_mb} MiB for \
-             checkpoints, resyncs and failovers. They get slower, and may lose their replica there. Free some space, or \
-             move disks to another pool"
+            "pool {pool} on {name} has {free_mb} MiB free, which is {spare_mb} MiB above its reserve, and its replicated \
+             VMs need {needed_mb} MiB for checkpoints, resyncs and failovers. They get slower, and may lose their replica \
+             there. Free some space, enlarge the pool, or move disks to another one that both of their hosts have"
         );
         let margin_mb = if is_open(&key) { needed_mb / 4 } else { 0 };
         (spare_mb < needed_mb + margin_mb).then(|| (key, Problem::with_delay(LONG_DELAY_MS, text)))
@@ -148,18 +142,23 @@ pub fn problems(view: &ClusterView, is_open: impl Fn(&str) -> bool) -> BySubject
     replicated_sizes(view).into_iter().filter_map(problem).collect()
 }
 
-/// Refuses disks that are added or grown, if that fits on only some hosts of a VM. The others would lose their replica.
+/// Refuses disks that are added or grown, if one host of the VM has no room for them, and another has, or has twice as
+/// much. The first would lose its replica long before the guest notices. Otherwise, pools are thin.
 pub fn check_growth(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
     let set = ReplicaSet::for_vm(view, vm).filter(|_| new.is_replicated())?;
     new.own_pools().into_iter().find_map(|pool| {
-        let growth_mb = new.size_mb_in(&pool).saturating_sub(set.spec()?.size_mb_in(&pool));
-        let online = replica_hosts(&set).filter(|host| set.has_open_session(*host));
-        let spare = BTreeSet::from_iter(online.filter_map(|host| Some((headroom_mb(view, host, &pool)?, host))));
-        let ((least_mb, fullest), (most_mb, emptiest)) = (*spare.first()?, *spare.last()?);
-        (least_mb < growth_mb && growth_mb <= most_mb).then(|| {
+        let (old_mb, new_mb) = (set.spec()?.size_mb_in(&pool), new.size_mb_in(&pool));
+        let room = |host: HostId| {
+            let space = pool_space(view, host, &pool).filter(|_| set.has_open_session(host))?;
+            let room_mb = old_mb.saturating_add(space.headroom_bytes() >> 20);
+            Some((room_mb.min(space.total_bytes >> 20), host))
+        };
+        let rooms = BTreeSet::from_iter(replica_hosts(&set).filter_map(room));
+        let ((least_mb, fullest), (most_mb, emptiest)) = (*rooms.first()?, *rooms.last()?);
+        (new_mb > old_mb.max(least_mb) && (new_mb <= most_mb || least_mb < most_mb / 2)).then(|| {
             format!(
-                "would grow by {growth_mb} MiB in pool {pool}. {} has room for that, but {} has only {least_mb} MiB to \
-                 spare, and each keeps a replica: free some space there, or choose a smaller size",
+                "would have {new_mb} MiB in pool {pool}. {} has room for {most_mb} MiB, but {} for only {least_mb} MiB, and \
+                 each keeps a replica: free some space there, choose a smaller size, or set the replicas to 1",
                 view.host_name(emptiest),
                 view.host_name(fullest)
             )
