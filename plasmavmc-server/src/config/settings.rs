@@ -82,7 +82,7 @@ pub struct ServerSettings {
     /// one, and the last one answers the probes of other hosts
     #[arg(long, value_name = "FIRST-LAST", default_value = "61000-61255", value_parser = parse_port_range)]
     pub replica_ports: RangeInclusive<u16>,
-    /// Outgoing bandwidth limit for syncing a replica, in MiB/s per disk [default: no limit]
+    /// Outgoing bandwidth limit for syncing replicas, in MiB/s for this host [default: no limit]
     #[arg(long, value_name = "MIB")]
     pub resync_mb: Option<NonZeroU64>,
     /// Minimum percentage of time that a backup or scrub reads while it slows guests down.
