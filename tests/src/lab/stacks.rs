@@ -25,8 +25,9 @@ pub fn register_directory(directory: &Path) {
     HOOKS.call_once(|| {
         let report_panic = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            report_panic(panic);
+            // Logs are cut in the middle, so the reason comes last.
             print();
+            report_panic(panic);
         }));
         let mut signals = Signals::new([SIGTERM]).expect("a process may handle SIGTERM");
         let wait = move || {
@@ -39,9 +40,9 @@ pub fn register_directory(directory: &Path) {
     });
 }
 
-/// Prints the stacks of the QEMUs to stderr.
+/// Prints the stacks of the QEMUs to stderr, once: an error of a test usually ends in a panic.
 pub fn print() {
-    let directories = DIRECTORIES.lock().clone();
+    let directories = std::mem::take(&mut *DIRECTORIES.lock());
     for directory in directories {
         eprint!("{}", stacks_in(&directory));
     }
