@@ -177,20 +177,26 @@ mod tests {
         (disk, placed)
     }
 
+    /// The same, below an empty layer.
+    async fn sealed_disk(volume: &std::path::Path) -> (DiskTools, Disk, VmResources) {
+        let qemu_img = QemuImg::find(None).await.unwrap();
+        let (disk, placed) = written_disk(volume, &qemu_img).await;
+        let sealed = plasmavmc_kvm::layers::seal_offline(&qemu_img, &disk.name, volume, &"a".repeat(32)).await;
+        sealed.unwrap();
+        (DiskTools { qemu_img }, disk, placed)
+    }
+
     #[tokio::test]
     async fn small_changes_are_read_as_whole_clusters_with_the_data_below_them() {
         let directory = tempfile::tempdir().unwrap();
         let volume = directory.path().join("disk");
-        let qemu_img = QemuImg::find(None).await.unwrap();
-        let (disk, placed) = written_disk(&volume, &qemu_img).await;
-        let sealed = plasmavmc_kvm::layers::seal_offline(&qemu_img, &disk.name, &volume, &"a".repeat(32)).await;
-        sealed.unwrap();
+        let (tools, disk, placed) = sealed_disk(&volume).await;
         assert!(layers::is_unwritten(&volume).unwrap());
         let mut qemu_io = std::process::Command::new("qemu-io");
         qemu_io.args(["-c", "write -P 9 4k 4k", "-c", "write -z 2108k 72k"]);
         assert!(qemu_io.arg(&volume).output().unwrap().status.success());
         assert!(!layers::is_unwritten(&volume).unwrap());
-        let (tools, chain) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap());
+        let chain = layers::read_chain(&volume).unwrap();
         let (mut reader, mut found) = (tools.open_delta(&disk, &placed, &chain, 1).await.unwrap(), Vec::new());
         while let Some((range, data)) = reader.next_chunk().await.unwrap() {
             let runs = data.chunk_by(PartialEq::eq).map(|run| (run[0], run.len() >> 10));
@@ -210,10 +216,7 @@ mod tests {
     async fn a_hole_in_the_place_of_data_is_not_taken_for_a_discard() {
         let directory = tempfile::tempdir().unwrap();
         let volume = directory.path().join("disk");
-        let qemu_img = QemuImg::find(None).await.unwrap();
-        let (disk, placed) = written_disk(&volume, &qemu_img).await;
-        let sealed = plasmavmc_kvm::layers::seal_offline(&qemu_img, &disk.name, &volume, &"a".repeat(32)).await;
-        sealed.unwrap();
+        let (tools, disk, placed) = sealed_disk(&volume).await;
         let mut qemu_io = std::process::Command::new("qemu-io");
         for cluster in 0..100 {
             qemu_io.arg("-c").arg(format!("write {}k 4k", cluster * 64));
@@ -223,7 +226,7 @@ mod tests {
         let file = std::fs::File::options().write(true).open(&volume).unwrap();
         let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&file, hole, file.metadata().unwrap().len() - (512 << 10), 128 << 10).unwrap();
-        let (tools, chain) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap());
+        let chain = layers::read_chain(&volume).unwrap();
         let reader = tools.open_delta(&disk, &placed, &chain, 1).await.unwrap();
         assert_eq!(reader.remaining_bytes(), (100 + 16) * (64 << 10));
         reader.close().await;

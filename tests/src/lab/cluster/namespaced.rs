@@ -293,6 +293,13 @@ impl NamespaceCluster {
         self.nodes[host].start(&self.programs, args, env)
     }
 
+    /// Kills the server of a host, starts it with extra environment variables, and waits until it sees all hosts.
+    pub async fn restart_server(&self, host: usize, env: &[(&str, &str)]) -> Result<()> {
+        self.server(host).context("a server")?.kill();
+        self.start_server_with_env(host, &[], env)?;
+        self.until_formed(host, self.nodes.len()).await
+    }
+
     /// Runs a program on a host until it ends, and returns its output.
     pub async fn run_program(
         &self,

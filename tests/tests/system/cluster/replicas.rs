@@ -473,8 +473,7 @@ mod slow {
         });
     }
 
-    #[test]
-    fn a_guest_goes_on_while_the_disk_of_its_replica_hangs() {
+    fn while_the_disk_of_a_replica_hangs(steps: &str) {
         with(NamespaceCluster::build_with_volatile_pools(3), async |cluster| {
             let client = cluster.client(0)?;
             let id = client.create_running(journal_guest("db")?).await?.id;
@@ -482,15 +481,19 @@ mod slow {
             let (_, replica) = primary_and_replica(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
             journal.until_more_writes().await?;
             journal.take_longest_pause();
-            let hang = r#"trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL
-                soon bash -c "! plasmavmc vm get db | grep -E '^replicas +protected'""#;
-            run_script(cluster, replica, hang).await?;
+            let hang = format!("trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL; {steps}");
+            run_script(cluster, replica, &hang).await?;
             journal.until_more_writes().await?;
             let pause = journal.take_longest_pause();
             println!("the guest stood still for {pause:.1?}");
             ensure!(pause < Duration::from_secs(5), "{pause:?}");
             nothing_is_lost(cluster, &client, &id, &journal).await.map(drop)
         });
+    }
+
+    #[test]
+    fn a_guest_goes_on_while_the_disk_of_its_replica_hangs() {
+        while_the_disk_of_a_replica_hangs(r#"soon bash -c "! plasmavmc vm get db | grep -E '^replicas +protected'""#);
     }
 
     #[test]
@@ -513,20 +516,7 @@ mod slow {
     /// A grow pauses the guest and flushes the replica, so nobody else can take that replica out meanwhile.
     #[test]
     fn a_change_of_disks_does_not_wait_for_a_replica_whose_disk_hangs() {
-        with(NamespaceCluster::build_with_volatile_pools(3), async |cluster| {
-            let client = cluster.client(0)?;
-            let id = client.create_running(journal_guest("db")?).await?.id;
-            let journal = Journal::follow(cluster, &id);
-            let (_, replica) = primary_and_replica(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
-            journal.until_more_writes().await?;
-            journal.take_longest_pause();
-            let hang = "trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL; plasmavmc vm update db --size 32M";
-            run_script(cluster, replica, hang).await?;
-            journal.until_more_writes().await?;
-            let pause = journal.take_longest_pause();
-            ensure!(pause < Duration::from_secs(5), "{pause:?}");
-            nothing_is_lost(cluster, &client, &id, &journal).await.map(drop)
-        });
+        while_the_disk_of_a_replica_hangs("plasmavmc vm update db --size 32M");
     }
 
     #[test]

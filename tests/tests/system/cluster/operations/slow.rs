@@ -238,16 +238,12 @@ const MIGRATIONS: &[OperationCase] = &[
     },
 ];
 
-async fn restart(cluster: &NamespaceCluster, env: &[(&str, &str)]) -> Result<()> {
-    cluster.server(0).context("a server")?.kill();
-    cluster.start_server_with_env(0, &[], env)?;
-    cluster.until_formed(0, cluster.lab().hosts().len()).await
-}
-
 /// Returns whether the server died, which it does not once `step` is beyond the last one.
 async fn crash_at(cluster: &NamespaceCluster, case: &OperationCase, step: u32) -> Result<bool> {
     run(cluster, 0, case.prepare).await?;
-    restart(cluster, &[(FAILPOINT_ENV, &format!("engine-after:{step}"))]).await?;
+    cluster
+        .restart_server(0, &[(FAILPOINT_ENV, &format!("engine-after:{step}"))])
+        .await?;
     let command = format!(
         r#"{} &
         while kill -0 $! 2>/dev/null; do
@@ -266,7 +262,7 @@ async fn crash_at(cluster: &NamespaceCluster, case: &OperationCase, step: u32) -
     }
     let output = run(cluster, 0, &format!("exec 2>&1; {command}")).await?;
     let has_died = cluster.client(0)?.status().await.is_err();
-    restart(cluster, &[]).await?;
+    cluster.restart_server(0, &[]).await?;
     run(cluster, 0, "soon idle").await?;
 
     let request = ListOperationsRequest {
@@ -397,7 +393,7 @@ fn migrations() -> Result<()> {
 fn another_host_continues_a_workflow_whose_host_dies() {
     with_hosts(3, async |cluster| {
         run(&cluster, 0, "create a --host h2; create b --host h3").await?;
-        restart(&cluster, &[(FAILPOINT_ENV, "engine-after:4")]).await?;
+        cluster.restart_server(0, &[(FAILPOINT_ENV, "engine-after:4")]).await?;
         run(&cluster, 0, "plasmavmc vm restart a b --force --no-wait || true").await?;
         let check = "soon says 'restart +2 VMs +done +h[23]' plasmavmc op list --all
             is running a b; [[ $(plasmavmc op list --all | grep -cE 'restart +[ab] ') == 2 ]]";

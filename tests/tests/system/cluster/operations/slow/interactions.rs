@@ -1,6 +1,6 @@
 //! Operations where they meet users, replicas, dead hosts and each other.
 
-use super::{boot_guest, restart, run, with_hosts};
+use super::{boot_guest, run, with_hosts};
 
 #[test]
 fn errors_and_lists_lead_to_the_operation() {
@@ -82,7 +82,9 @@ fn operations_of_different_users_do_not_undermine_each_other() {
     with_hosts(1, async |cluster| {
         let stallable = r#"mkdir bin; printf '#!/bin/sh\n[ ! -e %s/stall ] || exec sleep 60\nexec %s "$@"\n' $LAB $(which qemu-img) |
             install -m 755 /dev/stdin bin/qemu-img; echo -n $LAB/bin:$PATH"#;
-        restart(&cluster, &[("PATH", &run(&cluster, 0, stallable).await?)]).await?;
+        cluster
+            .restart_server(0, &[("PATH", &run(&cluster, 0, stallable).await?)])
+            .await?;
         let steps = r#"
             as() { HOME=$LAB/$1 XDG_CONFIG_HOME=$LAB/$1 env -u PLASMAVMC_SERVER plasmavmc "${@:2}"; }
             add() { mkdir $1; as $1 login $(plasmavmc user add "$@" 2>&1 | grep -om1 "$1\.[^ ']*"); }
