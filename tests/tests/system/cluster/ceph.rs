@@ -26,9 +26,11 @@ fn run_with_ceph(cluster: NamespaceCluster, test: impl AsyncFnOnce(&NamespaceClu
 fn a_migration_is_not_blocklisted_and_a_qemu_that_has_lost_its_vm_is() {
     with_ceph(3, async |cluster, ceph| {
         let mut lab = CephCluster::start(cluster, ceph).await?;
-        run_script(cluster, 0, "plasmavmc vm migrate db").await?;
+        // Several, because the old QEMU is ended while it is still finishing the migration, or just after that.
+        run_script(cluster, 0, "for _ in 1 2 3; do plasmavmc vm migrate db; done").await?;
         lab.until_settled().await?;
-        ensure!(ceph.blocklist()?.is_empty());
+        let listed = ceph.blocklist()?;
+        ensure!(listed.is_empty(), "{listed:?} were blocklisted by a migration");
         lab.fail_over_without_guard().await?;
         let said = lab.journal.summary();
         ensure!(said.boots == 2 && said.lost == 0 && said.faults.is_empty(), "{said:?}");
@@ -65,13 +67,8 @@ mod slow {
     fn a_guest_that_starts_paused_is_fenced_although_its_server_died_during_the_start() {
         let cluster = NamespaceCluster::build_with_failpoints(1).unwrap();
         run_with_ceph(cluster, async |cluster, ceph| {
-            let restart = async |env| {
-                cluster.server(0).context("a server")?.kill();
-                cluster.start_server_with_env(0, &[], env)?;
-                cluster.until_formed(0, 1).await
-            };
             let run = async |script| run_script(cluster, 0, &format!("{}{script}", ceph.script_prelude()?)).await;
-            restart(&[(FAILPOINT_ENV, "launch-after")]).await?;
+            cluster.restart_server(0, &[(FAILPOINT_ENV, "launch-after")]).await?;
             run("add_ceph_pool fast
                  plasmavmc vm create db --vcpus 1 --memory 64M --agent none --disk pool=fast,size=8M \
                      --start-paused --no-wait")
@@ -81,7 +78,7 @@ mod slow {
                 server.exit_status().ok_or("it runs")
             })
             .await?;
-            restart(&[]).await?;
+            cluster.restart_server(0, &[]).await?;
             run(r"soon says '^state +paused' plasmavmc vm get db; plasmavmc vm resume db
                   client=$(rbd status vms/$(rbd ls vms) | grep -oP 'watcher=\K\S+')
                   kill -KILL $(pidof qemu-system-x86_64); soon says $client ceph osd blocklist ls")
