@@ -93,6 +93,7 @@ fn qemu(guest: GuestRunState, replicas: &[(u32, AttachedReplica)]) -> PrimaryQem
             .map(|(host, replica)| (host_id(*host), *replica))
             .collect(),
         resync: None,
+        disk_change: None,
     }
 }
 
@@ -212,6 +213,35 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
     };
     let (copies, _) = commit_of(&cluster, owner_step(&cluster, Some(&done)));
     assert_eq!(state(&copies, 3), ReplicaState::InSync);
+}
+
+#[test]
+fn a_disk_changes_when_only_replicas_that_can_follow_are_left() {
+    let cluster = cluster(Some(ReplicaState::Syncing));
+    let all = [(2, replica(true, true)), (3, replica(true, true))];
+    let step = |attached: usize, phase: Option<ResyncPhase>, unprepared: &[u32]| {
+        let seen = PrimaryQemu {
+            resync: phase.map(|phase| Resync {
+                to: host_id(3),
+                export: NUMBER,
+                phase,
+            }),
+            disk_change: Some(primary::PendingDiskChange {
+                unprepared: unprepared.iter().map(|host| host_id(*host)).collect(),
+            }),
+            ..qemu(GuestRunState::Running, &all[..attached])
+        };
+        owner_step(&cluster, Some(&seen))
+    };
+    assert_eq!(step(1, None, &[]), Some(PrimaryAction::ChangeDisk));
+    for (attached, phase) in [(1, ResyncPhase::Prepared), (2, ResyncPhase::Flushed)] {
+        assert_eq!(
+            step(attached, Some(phase), &[]),
+            Some(PrimaryAction::Detach(host_id(3)))
+        );
+    }
+    let (record, _) = commit_of(&cluster, step(1, None, &[2]));
+    assert_eq!(state(&record, 2), ReplicaState::OutOfSync);
 }
 
 #[test]

@@ -659,7 +659,8 @@ impl Keeper {
             Some(running) => running,
             None => PrimaryReplicator::connect(&self.deps, &self.shared, replica_set, machine).await?,
         };
-        running.has_disk_change = self.pending_change.is_some();
+        self.pending_change.take_if(|change| change.answer.is_closed());
+        running.set_disk_change(self.pending_change.as_ref());
         let stepped = self.reconcile_primary(&mut running, replica_set, boot).await;
         self.primary = Some(running);
         stepped
@@ -698,6 +699,9 @@ impl Keeper {
                 };
                 self.flushed_at = is_flushed.then_some(replica_set.replicas.value.epoch);
             }
+            Some(PrimaryAction::ChangeDisk) if let Some(change) = self.pending_change.take() => {
+                running.change_disk(replica_set, change).await?;
+            }
             Some(action) => running.execute_action(replica_set, &action).await?,
             None if qemu.is_frozen => return Ok(false),
             None if replica_set.replicas.value.moving.is_some() => return Ok(false),
@@ -715,10 +719,6 @@ impl Keeper {
                 return Ok(false);
             }
             None => {
-                if let Some(change) = self.pending_change.take().filter(|it| !it.answer.is_closed()) {
-                    self.pending_change = running.change_disk(replica_set, change).await?;
-                    return Ok(true);
-                }
                 running.clean_up_detached().await?;
                 let Some(write) =
                     record::remove(replica_set).filter(|_| qemu.replicas.is_empty() && running.has_taken_over_files())

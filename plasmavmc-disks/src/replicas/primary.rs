@@ -51,8 +51,7 @@ pub(super) struct PrimaryReplicator {
     replication: Replication,
     /// As QEMU has it.
     spec: Arc<VmSpec>,
-    /// The keeper has a [`DiskChange`] to make.
-    pub has_disk_change: bool,
+    disk_change: Option<primary::PendingDiskChange>,
     /// QEMU's disks are not those that a replica would open.
     has_pending_disks: bool,
     stall_timeout: Duration,
@@ -115,7 +114,7 @@ impl PrimaryReplicator {
                 hotplug::remove_detached_volumes(Arc::clone(deps), replica_set.vm, Arc::clone(&spec)),
             ),
             spec,
-            has_disk_change: false,
+            disk_change: None,
             has_pending_disks: false,
             stall_timeout: Duration::from_millis(MAX_MISSED_HEARTBEATS * replica_set.view.timings().heartbeat_ms),
             members: BTreeMap::new(),
@@ -233,7 +232,7 @@ impl PrimaryReplicator {
     }
 
     fn can_join(&self) -> bool {
-        can_pause_guest(&self.machine.state().borrow()) && !self.has_pending_disks && !self.has_disk_change
+        can_pause_guest(&self.machine.state().borrow()) && !self.has_pending_disks && self.disk_change.is_none()
     }
 
     /// Starts the checkpoint before a migration, and returns whether it has ended.
@@ -251,28 +250,25 @@ impl PrimaryReplicator {
             .is_some()
     }
 
-    /// Adds or grows a disk. The change is returned if replicas have to leave first.
-    pub async fn change_disk(
-        &mut self,
-        replica_set: &ReplicaSet<'_>,
-        change: DiskChange,
-    ) -> Result<Option<DiskChange>, KeeperError> {
-        let is_new = matches!(change.command, HotplugCommand::AddDisk { .. });
-        let mut has_leaving = self.joins.resync().is_some();
-        self.end_join(None);
-        for (host, member) in &mut self.members {
-            if !replica_set.is_in_sync(*host) || is_new && !change.exports.contains_key(&member.name) {
-                (member.watch, has_leaving) = (None, true);
+    /// Notes the change that the keeper has to make, for the next observation.
+    pub fn set_disk_change(&mut self, change: Option<&DiskChange>) {
+        self.disk_change = change.map(|change| {
+            let is_new = matches!(change.command, HotplugCommand::AddDisk { .. });
+            let members = self.members.iter();
+            let unprepared = members.filter(|(_, member)| is_new && !change.exports.contains_key(&member.name));
+            primary::PendingDiskChange {
+                unprepared: unprepared.map(|(host, _)| *host).collect(),
             }
-        }
-        if has_leaving {
-            return Ok(Some(change));
-        }
+        });
+    }
+
+    /// Adds or grows a disk, and answers the request.
+    pub async fn change_disk(&mut self, replica_set: &ReplicaSet<'_>, change: DiskChange) -> Result<(), KeeperError> {
         let changed = self
             .execute_change(replica_set, change.command, &change.disk, &change.exports)
             .await;
         let (answer, outcome) = match changed {
-            Ok(changed) => (Ok(changed), Ok(None)),
+            Ok(changed) => (Ok(changed), Ok(())),
             Err(error) => (Err(error_chain(&error)), Err(error)),
         };
         // The caller may have given up. It then finds the disk as it is.
@@ -365,6 +361,7 @@ impl PrimaryReplicator {
             has_failed_disk: has_failed_disk && replica_set.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
             replicas: self.members.iter().map(replica).collect(),
             resync: self.joins.resync(),
+            disk_change: self.disk_change.clone(),
         }
     }
 

@@ -112,6 +112,7 @@ breaks! {
     NoIncarnation = "no-incarnation", "a change of the owner keeps the incarnation";
     ColdStartEarly = "cold-start-early", "a replica that lost its cache starts although a better one is there";
     OneDisk = "one-disk", "a replica counts as attached when one of its disks is";
+    UnpreparedStays = "unprepared-stays", "a replica that lacks a new disk stays in the set";
     TrustUnconfirmed = "trust-unconfirmed", "a replica's seal is the base of a resync although it may have come too late";
     TrustReleased = "trust-released", "a seal is the base of a resync although it is no longer pinned";
     MergeIntoCheckpoint = "merge-into-checkpoint", "layers are merged into a pinned checkpoint";

@@ -48,6 +48,14 @@ pub struct PrimaryQemu {
     /// The replicas attached to QEMU's disks.
     pub replicas: BTreeMap<HostId, AttachedReplica>,
     pub resync: Option<Resync>,
+    pub disk_change: Option<PendingDiskChange>,
+}
+
+/// A disk waits to be added or grown on all replicas. Those that cannot take part leave first, and resync afterwards.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PendingDiskChange {
+    /// The attached replicas that have not exported an empty file for a new disk.
+    pub unprepared: BTreeSet<HostId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,7 +124,7 @@ pub enum PrimaryAction {
     Kill,
     /// Attach an identical replica without copying. On timeout, [`AttachedReplica::is_healthy`] is false.
     Attach(HostId),
-    /// Pause the guest, and take a replica out of all disks.
+    /// Pause the guest, end the resync, and take a replica out of all disks.
     Detach(HostId),
     /// Commit this, and on success send layers to the export with this number.
     StartResync {
@@ -126,6 +134,8 @@ pub enum PrimaryAction {
     },
     /// Pause the guest, seal its disks, and add the replica to all of them.
     SealAndAttach(HostId),
+    /// Add or grow the disk here and on all attached replicas, which are those of the set.
+    ChangeDisk,
     /// Let the guest execute, and retry what has failed.
     Continue,
     /// Flush all replicas and quit QEMU. If a flush fails, QEMU keeps running.
@@ -184,6 +194,11 @@ fn next_running_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<P
     match qemu.guest {
         GuestRunState::Paused => Some(PrimaryAction::Continue),
         GuestRunState::Off => Some(PrimaryAction::Quit),
+        // A resync would end with the old disks.
+        GuestRunState::Running if qemu.disk_change.is_some() => Some(match qemu.resync {
+            Some(resync) => PrimaryAction::Detach(resync.to),
+            None => PrimaryAction::ChangeDisk,
+        }),
         GuestRunState::Running => set::resync_next(input, qemu),
     }
 }

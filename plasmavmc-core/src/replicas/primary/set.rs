@@ -17,8 +17,12 @@ pub(super) fn evict_stale_replica(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) 
             .replicas
             .get(host)
             .is_some_and(|it| it.has_all_disks && it.is_healthy);
+        let follows_change = qemu
+            .disk_change
+            .as_ref()
+            .is_none_or(|change| set.has_open_session(*host) && !change.unprepared.contains(host));
         // Without a quorum, a lost replica could not be recorded, and the guest would stay paused.
-        is_written && set.boot_id(*host) == entry.boot && !set.view.outlives_quorum(input.host)
+        is_written && follows_change && set.boot_id(*host) == entry.boot && !set.view.outlives_quorum(input.host)
     };
     let (host, entry) = set
         .set_members_except(input.host)
@@ -50,7 +54,7 @@ pub(super) fn admit_or_detach(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> O
             .filter(is_same)
             .and_then(|entry| Some((entry, current_resync(qemu, *host, entry)?.phase)));
         match current {
-            _ if !replica.has_all_disks => return Some(PrimaryAction::Detach(*host)),
+            _ if !replica.has_all_disks || qemu.disk_change.is_some() => return Some(PrimaryAction::Detach(*host)),
             // Resume the guest first, to keep the pause short.
             Some((_, ResyncPhase::Flushed)) if qemu.guest == GuestRunState::Paused => {}
             Some((_, ResyncPhase::Mirroring)) => {}

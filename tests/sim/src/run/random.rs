@@ -133,6 +133,7 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     }
     if profile == FaultProfile::Replicas {
         replicas::add_rot(&setup, broken, &mut events);
+        replicas::add_disk_changes(&setup, &mut events);
     }
     if setup.has_disk_jobs {
         replicas::add_jobs(&setup, broken, &mut events);

@@ -86,6 +86,7 @@ fn disabled_rules_of_replicas_lose_writes() {
         Break::InBeforeLayers,
         Break::QuitWithoutFlush,
         Break::OneDisk,
+        Break::UnpreparedStays,
     ] {
         // A comparison of the replicas may find the loss before the guest does.
         let rule = detect_break(1, 400, broken).rule;

@@ -71,6 +71,16 @@ pub(super) fn add_jobs(setup: &SimSetup, broken: Option<Break>, events: &mut Vec
     }
 }
 
+/// It has its own random numbers, too.
+pub(super) fn add_disk_changes(setup: &SimSetup, events: &mut Vec<(u64, ExternalEvent)>) {
+    let mut rng = Rng::new(setup.seed ^ 0xd15c);
+    let count = if rng.percent_chance(25) { 12 } else { 0 };
+    for _ in 0..count {
+        let change = ExternalEvent::Storage(rng.index(setup.hosts.len()), StorageFault::ChangeDisks);
+        events.push((rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS - 1)), change));
+    }
+}
+
 impl FaultGenerator<'_> {
     fn add_host_reboot(&mut self, site: usize, at_ms: u64, until_ms: u64) {
         self.push_event(at_ms, ExternalEvent::PowerOff(site));

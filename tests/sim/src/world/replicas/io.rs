@@ -21,6 +21,8 @@ pub(super) struct BlockGraph {
     pub has_written: bool,
     /// The keeper has paused the guest to change the graph.
     pub is_halted: bool,
+    /// A disk is being changed, and no request completes.
+    pub is_gated: bool,
     pub error: Option<IoError>,
     /// The request in flight, and the sites that have completed it.
     request: Option<(IoRequest, BTreeSet<usize>)>,
@@ -118,7 +120,7 @@ impl World {
 
     fn advance_request(&mut self, site: usize, vm: VmId, slow_percent: u64) {
         let graph = self.block_graph_mut(site, vm);
-        let Some((request, mut completed)) = graph.request.take() else {
+        let Some((request, mut completed)) = graph.request.take_if(|_| !graph.is_gated) else {
             return;
         };
         let blocks = match request {

@@ -60,6 +60,7 @@ pub struct Keeper {
     pub(super) primary: Option<Primary>,
     pub(super) flushed_at: Option<ReplicaEpoch>,
     pub(super) offline_resync: Option<Resync>,
+    pub(super) disk_change: Option<primary::PendingDiskChange>,
     pub(super) seal: Option<Sealing>,
     /// The last seal that has succeeded.
     pub(super) sealed_job: Option<OperationId>,

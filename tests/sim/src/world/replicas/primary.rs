@@ -25,6 +25,8 @@ pub(super) struct Primary {
     pub resync: Option<Resync>,
     backoff_until_ms: BTreeMap<HostId, u64>,
     is_torn: bool,
+    /// The replicas are disconnected from the disk that changes.
+    is_changing_disk: bool,
     has_quit: bool,
     retry_io_at_ms: Option<u64>,
 }
@@ -80,6 +82,7 @@ impl KeeperStep<'_> {
         };
         let has_acted = match primary.resync.filter(|resync| resync.is_attaching) {
             Some(resync) => self.attach_replica(&mut primary, resync, qemu),
+            None if primary.is_changing_disk => self.finish_disk_change(&mut primary, qemu),
             None => {
                 primary.resync.take_if(|resync| !resync.join.is_current(known));
                 let progress = primary
@@ -118,6 +121,7 @@ impl KeeperStep<'_> {
             resync: None,
             backoff_until_ms: BTreeMap::new(),
             is_torn,
+            is_changing_disk: false,
             has_quit: false,
             retry_io_at_ms: Some(now_ms),
         }
@@ -181,6 +185,10 @@ impl KeeperStep<'_> {
             has_failed_disk: has_failed_disk && known.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
             replicas,
             resync: primary.resync.map(|resync| resync.join),
+            disk_change: match self.world.has_break(Break::UnpreparedStays) {
+                true => self.keeper.disk_change.as_ref().map(|_| Default::default()),
+                false => self.keeper.disk_change.clone(),
+            },
         }
     }
 
@@ -236,6 +244,7 @@ impl KeeperStep<'_> {
             }
 
             PrimaryAction::Detach(_) => self.detach_stale_replicas(primary, known),
+            PrimaryAction::ChangeDisk => self.begin_disk_change(primary, qemu),
             PrimaryAction::Continue => self.resume_guest(primary, known),
             PrimaryAction::Quit if primary.has_quit => return false,
             PrimaryAction::Quit => {
@@ -377,6 +386,43 @@ impl KeeperStep<'_> {
         true
     }
 
+    /// Pauses the guest, and takes the replicas out of the second disk.
+    fn begin_disk_change(&mut self, primary: &mut Primary, qemu: &SimQemu) {
+        if primary.members.is_empty() || !self.can_pause_guest(qemu) {
+            self.keeper.disk_change = None;
+            return;
+        }
+        self.block_graph().is_halted |= qemu.run == SimRunState::Running;
+        if !self.world.flush_all_disks(self.site, self.vm) {
+            self.keeper.disk_change = None;
+            return self.mark_graph_torn(primary);
+        }
+        let graph = self.block_graph();
+        graph.links.values_mut().for_each(|link| link.disks = FIRST_DISK);
+        (graph.is_gated, primary.is_changing_disk) = (true, true);
+    }
+
+    /// Connects the replicas that have followed the change.
+    fn finish_disk_change(&mut self, primary: &mut Primary, qemu: &SimQemu) -> bool {
+        primary.is_changing_disk = false;
+        let change = self.keeper.disk_change.take().unwrap_or_default();
+        let mut links = self.block_graph().links.clone();
+        let responds =
+            |(to, link): (&usize, &NbdConnection)| self.world.probe_export(self.site, *to, link.key) == IoResponse::Ok;
+        if qemu.stopped || !links.iter().all(responds) || self.world.draw_action_failure() {
+            self.mark_graph_torn(primary);
+            return true;
+        }
+        for (to, link) in &mut links {
+            if !change.unprepared.contains(&self.world.sites[*to].host) {
+                link.disks = ALL_DISKS;
+            }
+        }
+        let graph = self.block_graph();
+        (graph.links, graph.is_gated) = (links, false);
+        true
+    }
+
     fn mark_graph_torn(&mut self, primary: &mut Primary) {
         primary.is_torn = true;
         primary.members.values_mut().for_each(|member| *member = None);
@@ -398,6 +444,7 @@ impl KeeperStep<'_> {
             .collect();
         self.block_graph().links.retain(|site, _| staying.contains(site));
         self.block_graph().is_halted = true;
+        self.block_graph().is_gated = false;
         primary.is_torn = false;
         primary.retry_io_at_ms = Some(self.world.now_ms);
     }

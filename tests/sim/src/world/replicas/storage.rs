@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::replicas::primary::PendingDiskChange;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{OperationId, ReplicaEpoch, VmId};
@@ -132,10 +133,12 @@ pub enum StorageFault {
     DamageTables,
     /// Damages one sealed block of each VM that has not had that, and has another replica in sync.
     Rot,
+    /// Adds or grows a disk of each VM that runs on this host. Now and then, a replica cannot follow.
+    ChangeDisks,
 }
 
 impl StorageFault {
-    const NAMES: [(Self, &str); 9] = [
+    const NAMES: [(Self, &str); 10] = [
         (Self::FailDisk, "fail-disk"),
         (Self::StallExports, "stall-exports"),
         (Self::KillExports, "kill-exports"),
@@ -145,6 +148,7 @@ impl StorageFault {
         (Self::DamageHeaders, "damage-headers"),
         (Self::DamageTables, "damage-tables"),
         (Self::Rot, "rot"),
+        (Self::ChangeDisks, "change-disks"),
     ];
 
     pub fn from_name(word: &str) -> Option<Self> {
@@ -201,7 +205,22 @@ impl World {
             StorageFault::DamageHeaders => self.damage_replicas(site, Damage::Header),
             StorageFault::DamageTables => self.damage_replicas(site, Damage::Tables),
             StorageFault::Rot => self.rot_replicas(site),
+            StorageFault::ChangeDisks => self.request_disk_changes(site),
         }
+    }
+
+    fn request_disk_changes(&mut self, site: usize) {
+        let hosts = self.sites.iter().map(|site| site.host);
+        let change = PendingDiskChange {
+            unprepared: hosts.filter(|_| self.side_rng.percent_chance(20)).collect(),
+        };
+        let server = self.sites[site].server.iter_mut();
+        for keeper in server.flat_map(|server| server.keepers.values_mut()) {
+            if keeper.primary.is_some() {
+                keeper.disk_change.get_or_insert_with(|| change.clone());
+            }
+        }
+        self.schedule_reconcile(site, 1);
     }
 
     fn rot_replicas(&mut self, site: usize) {
