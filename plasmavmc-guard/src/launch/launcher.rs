@@ -81,7 +81,7 @@ fn prepare_process(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> Launc
         let mark = map_step_error(LaunchStep::Cgroup, steps::join_cgroup(cgroup, &mut found.notes))?;
         found.cgroup = Some(mark);
     } else {
-        steps::yield_to_server();
+        steps::yield_to_server(&mut found.notes);
     }
     map_step_error(
         LaunchStep::WorkingDirectory,

@@ -66,11 +66,19 @@ pub fn set_oom_score(requested: i16, notes: &mut Vec<String>) {
 
 /// Without cgroups, each QEMU would weigh as much as the server, whose heartbeats are then late when dozens start at once.
 /// This leaves it a tenth: as a session, where Linux shares the processors among those, and otherwise as a process.
-pub fn yield_to_server() {
+pub fn yield_to_server(notes: &mut Vec<String>) {
     const NICE: i32 = 10;
-    // The host says already that it has no cgroups. Not every kernel has this file, and the value may be higher already.
-    let _ = std::fs::write("/proc/self/autogroup", NICE.to_string());
-    let _ = rustix::process::setpriority_process(None, NICE);
+    // Not every kernel has this file. Without CAP_SYS_ADMIN, all processes together may write it ten times a second.
+    match std::fs::write("/proc/self/autogroup", NICE.to_string()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            notes.push(format!("failed to set the nice value of the session: {error}"));
+        }
+        _ => {}
+    }
+    // A value that is higher already cannot be lowered, and need not be.
+    if let Err(error) = rustix::process::nice(0).and_then(|own| rustix::process::nice((NICE - own).max(0))) {
+        notes.push(format!("failed to set the nice value: {error}"));
+    }
 }
 
 /// Joining the cgroup must succeed, because an order that asks for confinement must not run without it. Its limits may

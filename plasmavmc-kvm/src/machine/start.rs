@@ -162,6 +162,9 @@ async fn prepare_and_spawn(
     confine(&mut order, &record);
     grant_pci_devices(&mut order, &record).map_err(MachineError::Device)?;
     let supervised = host.guard_client.spawn(&order, &descriptors).await?;
+    for note in &supervised.notes {
+        tracing::warn!(vm = %id, note, "QEMU runs without one of its limits or priorities");
+    }
     Ok((record, channels, supervised))
 }
 
