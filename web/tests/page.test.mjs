@@ -46,6 +46,9 @@ step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
 
 step('a form with three mistakes keeps what was typed, and its command and file make the same VM', async () => {
   await page.follows('New VM');
+  const link = await page.getByText('What a replica costs').getAttribute('href');
+  const manual = await page.evaluate(async (link) => (await fetch(link)).text(), link);
+  assert.ok(manual.includes(`id="${link.split('#')[1]}"`), link);
   await page.fills({ Name: 'My DB', vCPUs: 'two', Memory: '64', Disk: '64M', 'SSH keys': SSH_KEY });
   await page.presses('Create and start');
   await page.sees('Enter a size with a unit');

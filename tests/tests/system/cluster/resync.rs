@@ -525,6 +525,20 @@ mod slow {
     }
 
     #[test]
+    fn a_small_pool_of_a_replica_limits_growth_and_is_reported_before_the_replica_is_lost() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"old=$(mktemp -dp .); cp -a $POOL $old/pool; mount -t tmpfs -o size=400M pool $POOL; cp -a $old/pool/. $POOL
+                create --disk pool=default,size=128M,cache=writeback; plasmavmc vm update db --replicas 2; protected
+                has_room() { [[ $(plasmavmc cluster status) != *'replicated VMs need'* ]]; }; has_room
+                head -c 200M /dev/zero >$POOL/filler
+                soon says 'pool default on h2 .* replicated VMs need 128 MiB' plasmavmc cluster status; protected
+                refuses 'but h2 for only' plasmavmc vm update db --size 2G
+                rm $POOL/filler; soon has_room"#;
+            script(cluster, 1, steps).await
+        });
+    }
+
+    #[test]
     fn deleting_a_snapshot_frees_its_space_in_a_pool_that_has_no_room_for_the_merge() {
         with_a_witness(async |cluster, _| {
             let steps = r#"old=$(mktemp -dp .); cp -a $POOL $old/pool; mount -t tmpfs -o size=400M pool $POOL; cp -a $old/pool/. $POOL
