@@ -8,13 +8,20 @@ use std::time::Duration;
 use plasmavmc_proto::{StreamingCall, UnaryCall};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::Channel;
 
 /// A page of VMs with large specifications can exceed gRPC's default limit of 4 MiB.
 pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+
+/// The code with which the cluster may refuse a call to this method because it has executed the same call before.
+pub fn refusal_of_repeat(path: &str) -> Option<Code> {
+    let begins_with = |verbs: &[&str]| verbs.iter().any(|verb| path.contains(&format!("/{verb}")));
+    let deletes = begins_with(&["Delete", "Remove", "Forget"]).then_some(Code::NotFound);
+    deletes.or(begins_with(&["Create", "Add"]).then_some(Code::AlreadyExists))
+}
 
 async fn ready_client(channel: Channel) -> Result<Grpc<Channel>, Status> {
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);

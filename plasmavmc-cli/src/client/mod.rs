@@ -2,7 +2,7 @@
 //!
 //! If a server cannot be reached, breaks the connection, does not answer or returns `UNAVAILABLE`, the next one is
 //! tried. Every call that changes something carries a request id, so that a retry at the next server can never apply it
-//! twice. The few calls without one are idempotent.
+//! twice. The few calls without one are idempotent, but their retry may be refused because the first try has succeeded.
 //!
 //! Must never: wait without a deadline, or report a call as refused that the cluster may have executed.
 
@@ -71,19 +71,25 @@ impl Client {
 
     /// Sends the request to one server after the other until one answers.
     pub async fn call<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
-        let request_id = request.request_id().map(str::to_owned);
-        self.try_servers(action, request_id, |channel, limit| {
-            calls::send_unary(request.clone(), channel, limit)
-        })
-        .await
+        self.call_within(action, request, TimeoutBudget::Shared).await
     }
 
     /// The same for a slow request, such as inspecting a guest. The first reachable server gets all the remaining time,
     /// so that no other server starts the same work.
     pub async fn call_slow<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
+        self.call_within(action, request, TimeoutBudget::AllForFirst).await
+    }
+
+    async fn call_within<Q: UnaryCall>(
+        &self,
+        action: &str,
+        request: Q,
+        budget: TimeoutBudget,
+    ) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
+        let repeat_code = calls::refusal_of_repeat(Q::PATH).filter(|_| request_id.is_none());
         let attempt = |channel, limit| erase_response_type(calls::send_unary(request.clone(), channel, limit));
-        self.retry(action, request_id, TimeoutBudget::AllForFirst, &attempt)
+        self.retry(action, request_id, repeat_code, budget, &attempt)
             .await
             .map(downcast_response)
     }
@@ -108,7 +114,7 @@ impl Client {
         F: Future<Output = Result<T, Status>>,
     {
         let attempt = |channel, limit| erase_response_type(attempt(channel, limit));
-        self.retry(action, request_id, TimeoutBudget::Shared, &attempt)
+        self.retry(action, request_id, None, TimeoutBudget::Shared, &attempt)
             .await
             .map(downcast_response)
     }
@@ -118,10 +124,12 @@ impl Client {
         &self,
         action: &str,
         request_id: Option<String>,
+        repeat_code: Option<Code>,
         budget: TimeoutBudget,
         attempt: &AttemptFn<'_, '_>,
     ) -> Result<AnyResponse, Failure> {
         let started = Instant::now();
+        let mut unanswered_by = None;
         loop {
             let mut tried = Vec::new();
             for nth in 0..self.servers.len() {
@@ -140,11 +148,17 @@ impl Client {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(answer);
                     }
-                    Err(AttemptError::Final(status)) => return Err(Failure::from_status(action, &status)),
-                    Err(AttemptError::Retryable(cause)) => tried.push(FailedAttempt {
-                        server: server.to_string(),
-                        cause,
-                    }),
+                    Err(AttemptError::Final(status)) => {
+                        return Err(match unanswered_by.filter(|_| Some(status.code()) == repeat_code) {
+                            Some(first) => refused_repeat(action, &status, first),
+                            None => Failure::from_status(action, &status),
+                        });
+                    }
+                    Err(AttemptError::Retryable(cause)) => {
+                        unanswered_by = unanswered_by.or(may_have_executed(&cause).then_some(server));
+                        let server = server.to_string();
+                        tried.push(FailedAttempt { server, cause });
+                    }
                 }
             }
             let left = self.response_timeout.saturating_sub(started.elapsed());
@@ -160,6 +174,23 @@ impl Client {
             }
         }
     }
+}
+
+fn may_have_executed(cause: &FailureCause) -> bool {
+    match cause {
+        FailureCause::ConnectionLost(_) | FailureCause::TimedOut(_) => true,
+        FailureCause::Unavailable(answer) => answer.code == Code::DeadlineExceeded,
+        FailureCause::NotLoggedIn | FailureCause::Unreachable(_) => false,
+    }
+}
+
+/// This is not taken for a success, because the name may also be mistyped.
+fn refused_repeat(action: &str, status: &Status, first: &Server) -> Failure {
+    let mut answer = Box::new(ErrorResponse::from_status(status));
+    answer.message += &format!(". The request may have succeeded: {first} got it first, and did not answer");
+    answer.reason = Reason::OutcomeUnknown.to_string();
+    let action = action.to_owned();
+    Failure::Rejected { action, answer }
 }
 
 /// How the remaining time is divided between the servers that have not been tried in this round.

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use futures::{StreamExt, stream};
-use plasmavmc_proto::api::{GetVmRequest, StopVmRequest, Vm};
+use plasmavmc_proto::api::{DeleteNetworkRequest, GetVmRequest, StopVmRequest, Vm};
 use prost::Message;
 use tokio::net::TcpListener;
 use tonic_types::{ErrorDetails, StatusExt};
@@ -97,6 +97,23 @@ async fn an_answer_is_final() {
     let client = client_of(&[&missing.address, &good.address], TIMEOUT);
     let failure = client.call("look", get()).await.unwrap_err();
     assert_eq!((failure.exit_kind(), good.calls().len()), (ExitKind::NotFound, 0));
+}
+
+#[tokio::test]
+async fn a_deletion_that_a_silent_server_may_have_executed_is_not_reported_as_refused() {
+    let missing = failing(Status::not_found("network lab not found")).await;
+    let (silent, dead) = (failing(Status::deadline_exceeded("late")).await, unreachable_address());
+    let after = |first: &str| client_of(&[first, &missing.address], TIMEOUT);
+    let is_unknown = |failure: Failure| {
+        let has_reason = matches!(&failure, Failure::Rejected { answer, .. } if answer.is(Reason::OutcomeUnknown));
+        has_reason && failure.to_text().contains(&silent.address)
+    };
+    for (first, expected) in [(&silent.address, true), (&dead, false)] {
+        let deleted = after(first).call("delete", DeleteNetworkRequest::default()).await;
+        assert_eq!(is_unknown(deleted.unwrap_err()), expected, "{first}");
+    }
+    let read = after(&silent.address).call("look", get()).await;
+    assert!(!is_unknown(read.unwrap_err()));
 }
 
 #[tokio::test]
