@@ -179,6 +179,12 @@ const RUN_STATE_NAMES: [(&str, QemuRunState); 16] = [
 ];
 
 impl QemuRunState {
+    /// Whether a migration has taken the guest. QEMU reports that before it leaves the first of these states, and no
+    /// event follows.
+    pub const fn has_sent_guest(&self) -> bool {
+        matches!(self, Self::FinishMigrate | Self::PostMigrate)
+    }
+
     pub fn as_str(&self) -> &str {
         match self {
             QemuRunState::Other(word) => word,

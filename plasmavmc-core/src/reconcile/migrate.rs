@@ -74,10 +74,7 @@ pub(super) fn next_migration_step(context: &VmContext<'_>) -> MigrationStep {
 
 /// Whether QEMU has stopped the guest to send the last of its memory.
 fn is_in_switchover(machine: &ObservedMachine) -> bool {
-    matches!(
-        machine.qemu,
-        Some(QemuRunState::FinishMigrate | QemuRunState::PostMigrate)
-    )
+    machine.qemu.as_ref().is_some_and(QemuRunState::has_sent_guest)
 }
 
 /// Why a guest that no user has paused ends its migration. If the destination has a replica and dies, the source learns

@@ -20,7 +20,7 @@ use plasmavmc_proto::node::StoreFirmwareStateRequest;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, WriteError, task};
-use plasmavmc_types::{BootId, HostId, QemuRunState, ReplicaEpoch, ReplicaState, VmId, VmSpec, is_tag};
+use plasmavmc_types::{BootId, HostId, ReplicaEpoch, ReplicaState, VmId, VmSpec, is_tag};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -647,10 +647,7 @@ impl Keeper {
         machine: &Machine,
     ) -> Result<bool, KeeperError> {
         self.is_firmware_sent = false;
-        let is_sent = matches!(
-            machine.state().borrow().qemu,
-            QemuRunState::FinishMigrate | QemuRunState::PostMigrate
-        );
+        let is_sent = machine.state().borrow().qemu.has_sent_guest();
         // QEMU may have given up its disks, or not have taken them yet.
         if !is_claimed(replica_set.view, machine) || replica_set.is_switching_over() || is_sent {
             return Ok(false);

@@ -55,9 +55,7 @@ pub(super) async fn execute_command(
     let has_left_ceph_disks = {
         let state = context.state.borrow();
         let uses_ceph = editor.record.placed.images.iter().any(|image| image.ceph.is_some());
-        // QEMU reports the end of a migration before it leaves the first of these states, and no event follows.
-        let is_sent = matches!(state.qemu, QemuRunState::FinishMigrate | QemuRunState::PostMigrate);
-        uses_ceph && is_sent && !state.frozen
+        uses_ceph && state.qemu.has_sent_guest() && !state.frozen
     };
     let is_multi_step = matches!(
         command,
