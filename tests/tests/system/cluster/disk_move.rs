@@ -78,7 +78,7 @@ mod slow {
     fn a_full_pool_ends_a_move_and_backups_stay_incremental_after_one() {
         with_vm(
             1,
-            r#"put db one 1; guest db 'yes | dd of=/dev/vda bs=1M seek=8 count=80 iflag=fullblock oflag=direct'
+            r#"put db one 1; guest db 'yes $(seq -s- 999) | dd of=/dev/vda bs=1M seek=8 count=80 iflag=fullblock oflag=direct'
             mount -t tmpfs -o size=150M none $POOL/../spare
             refuses 'insufficient space' plasmavmc vm move-disk db spare
             mount -o remount,size=4G $POOL/../spare
