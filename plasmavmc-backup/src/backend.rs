@@ -14,6 +14,7 @@ use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use crate::cache::MetadataCache;
 use crate::error::{backend_error, error_message, from_rustic};
 use crate::lock::LockStore;
 use crate::rest::RestBackend;
@@ -22,6 +23,7 @@ use crate::watchdog::TargetWatchdog;
 pub struct MonitoredBackend {
     inner: Box<dyn WriteBackend>,
     store: LockStore,
+    cache: Option<MetadataCache>,
     watchdog: Arc<TargetWatchdog>,
     /// A snapshot that was not written yet: see [`Self::commit_snapshot`].
     pending_snapshot: Mutex<Option<(Id, BytesList)>>,
@@ -29,7 +31,11 @@ pub struct MonitoredBackend {
 }
 
 impl MonitoredBackend {
-    pub fn open(repository: &Repository, watchdog: Arc<TargetWatchdog>) -> Result<Self, BackupError> {
+    pub fn open(
+        repository: &Repository,
+        cache: Option<MetadataCache>,
+        watchdog: Arc<TargetWatchdog>,
+    ) -> Result<Self, BackupError> {
         let url = repository.url.as_str();
         let mut rclone = None;
         let store = if url.starts_with('/') {
@@ -49,10 +55,18 @@ impl MonitoredBackend {
         Ok(Self {
             inner,
             store,
+            cache,
             watchdog,
             pending_snapshot: Mutex::default(),
             _rclone: rclone,
         })
+    }
+
+    /// The cache, if it keeps all files of this kind.
+    fn cache_for(&self, kind: FileType) -> Option<&MetadataCache> {
+        self.cache
+            .as_ref()
+            .filter(|_| matches!(kind, FileType::Index | FileType::Snapshot))
     }
 
     pub fn lock_store(&self) -> LockStore {
@@ -96,18 +110,36 @@ impl ReadBackend for MonitoredBackend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.watchdog.track_fallible_access(|| self.inner.list_with_size(kind))
+        let listed = self
+            .watchdog
+            .track_fallible_access(|| self.inner.list_with_size(kind))?;
+        if let Some(cache) = self.cache_for(kind) {
+            cache.retain(kind, &listed);
+        }
+        Ok(listed)
     }
 
     fn list(&self, kind: FileType) -> RusticResult<Vec<Id>> {
+        if self.cache_for(kind).is_some() {
+            return Ok(self.list_with_size(kind)?.into_iter().map(|(id, _)| id).collect());
+        }
         self.watchdog.track_fallible_access(|| self.inner.list(kind))
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.watchdog.track_fallible_access(|| self.inner.read_full(kind, id))
+        let fetch = || self.watchdog.track_fallible_access(|| self.inner.read_full(kind, id));
+        match self.cache_for(kind) {
+            Some(cache) => cache.read(kind, id, fetch),
+            None => fetch(),
+        }
     }
 
     fn read_partial(&self, kind: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        if let Some(cache) = self.cache.as_ref().filter(|_| cacheable && kind == FileType::Pack)
+            && let Some(part) = cache.read_part(id, offset, length, || self.read_full(kind, id))
+        {
+            return Ok(part);
+        }
         self.watchdog
             .track_fallible_access(|| self.inner.read_partial(kind, id, cacheable, offset, length))
     }

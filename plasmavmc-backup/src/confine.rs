@@ -1,8 +1,9 @@
 //! The sandbox of the worker, which parses whatever a repository contains.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{IntoRawFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 
 use nix::sched::{CloneFlags, unshare};
@@ -13,21 +14,29 @@ use plasmavmc_types::Repository;
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use crate::cache::{self, MetadataCache};
 use crate::error::TARGET_TIMEOUT;
 
 /// Where a worker mounts a target on NFS. No other process sees the mount, and it ends with the worker.
 const NFS_MOUNT: &str = "/mnt/plasmavmc/.backup-target";
 
 /// Confines this process, which must have no other thread. A repository on NFS becomes a directory.
-pub fn enter(repository: &mut Repository, creates: bool) -> Result<(), BackupError> {
+pub fn enter(
+    repository: &mut Repository,
+    cache: Option<&Path>,
+    creates: bool,
+) -> Result<Option<MetadataCache>, BackupError> {
     let (url, shown) = (repository.url.clone(), repository.redacted_url());
+    let mut policy = Policy::default();
+    // A full or failing disk of the host must not stop its backups.
+    let cache = cache.and_then(|root| allow_cache(&mut policy, root, &url).ok());
     if url.starts_with("nfs:") {
         unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from)?;
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC).map_err(io::Error::from)?;
         NFS_MOUNT.clone_into(&mut repository.url);
     }
     let (sender, prepared) = sync_channel(1);
-    let thread = std::thread::Builder::new().spawn(move || drop(sender.send(prepare(&url, creates))))?;
+    let thread = std::thread::Builder::new().spawn(move || drop(sender.send(prepare(policy, &url, creates))))?;
     let outcome = prepared
         .recv_timeout(TARGET_TIMEOUT)
         .map_err(|_| BackupError::Hangs(TARGET_TIMEOUT.as_secs()))?;
@@ -39,16 +48,27 @@ pub fn enter(repository: &mut Repository, creates: bool) -> Result<(), BackupErr
         repository.url = format!("/proc/self/fd/{}", mount.into_raw_fd());
     }
     sandbox.enter()?;
-    Ok(set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?)
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?;
+    Ok(cache.map(MetadataCache::new))
+}
+
+/// Returns a path that works also if the worker's user may not enter the server's directory.
+fn allow_cache(policy: &mut Policy, root: &Path, url: &str) -> io::Result<PathBuf> {
+    let directory = cache::prepare_directory(root, url)?;
+    let opened = File::open(&directory)?;
+    if let Some(user) = User::for_backups().filter(|_| !url.starts_with('/') && !url.starts_with("nfs:")) {
+        std::os::unix::fs::fchown(&opened, Some(user.uid), Some(user.gid))?;
+    }
+    policy.allow(directory, Access::WriteDirectory);
+    Ok(format!("/proc/self/fd/{}", opened.into_raw_fd()).into())
 }
 
 /// Also returns the mount through which the worker has to reach its directory, if it needs one.
-fn prepare(url: &str, creates: bool) -> io::Result<(Sandbox, Option<OwnedFd>)> {
+fn prepare(mut policy: Policy, url: &str, creates: bool) -> io::Result<(Sandbox, Option<OwnedFd>)> {
     if let Some(export) = url.strip_prefix("nfs:") {
         nfs::ensure_mounted(export, NFS_MOUNT.as_ref())?;
-        return prepare(NFS_MOUNT, false);
+        return prepare(policy, NFS_MOUNT, false);
     }
-    let mut policy = Policy::default();
     // For the locks of the repository.
     policy.allow("/proc/sys/kernel/hostname", Access::Read);
     if url.starts_with('/') {

@@ -23,7 +23,7 @@ const PLAUSIBLE_UPLOAD_DELAY: std::ops::RangeInclusive<SignedDuration> =
 /// Returns how many backups were deleted.
 pub fn run(repository: &Repository, keep: Retention, keep_within_days: u16) -> Result<usize, BackupError> {
     let watch = Arc::default();
-    let deleted = open_repository(repository, &watch, false).and_then(|(opened, locks, _)| {
+    let deleted = open_repository(repository, None, &watch, false).and_then(|(opened, locks, _)| {
         locks.with_shared_lock(&watch, || {
             delete_expired(&opened, Path::new(&repository.url), keep, keep_within_days)
         })

@@ -16,8 +16,8 @@ use plasmavmc_backup_protocol::BackupError;
 use rustic_core::Id;
 use rustic_core::repofile::MasterKey;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
+use crate::cache::content_id;
 use crate::error::error_message;
 use crate::rest::RestBackend;
 use crate::watchdog::TargetWatchdog;
@@ -168,7 +168,7 @@ impl RepositoryLocks {
         let encrypted = self.cipher.encrypt(Nonce::<Cipher>::from_slice(&nonce), &plain[..]);
         let encrypted = encrypted.map_err(|error| io::Error::other(error.to_string()))?;
         let content = [&nonce[..], &encrypted].concat();
-        let id = Id::new(Sha256::digest(&content).into()).to_hex().to_string();
+        let id = content_id(&content).to_hex().to_string();
         self.store.write(&id, &content).map(|()| id)
     }
 

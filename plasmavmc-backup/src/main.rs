@@ -24,6 +24,7 @@
 
 mod backend;
 mod browse;
+mod cache;
 mod confine;
 mod error;
 mod expire;

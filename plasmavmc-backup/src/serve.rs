@@ -17,6 +17,7 @@ use rustic_core::{
 };
 
 use crate::backend::MonitoredBackend;
+use crate::cache::MetadataCache;
 use crate::error::from_rustic;
 use crate::lock::RepositoryLocks;
 use crate::read::{OpenRepository, find_backup, parse_backup};
@@ -32,8 +33,12 @@ pub fn serve() -> ExitCode {
 }
 
 fn supervise_request() -> Result<WorkerFrame, BackupError> {
-    let (mut repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
-        WorkerFrame::Request(repository, request) => (repository, request),
+    let (mut repository, cache, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
+        WorkerFrame::Request {
+            repository,
+            cache,
+            request,
+        } => (repository, cache, request),
         other => return Err(other.unexpected_error()),
     };
     // From here on, the address may be that of a mount which only this process has.
@@ -42,12 +47,12 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
         BackupError::NoRepository(_) => BackupError::NoRepository(shown.clone()),
         other => other,
     };
-    crate::confine::enter(&mut repository, request == WorkerRequest::Create)?;
+    let cache = crate::confine::enter(&mut repository, cache.as_deref(), request == WorkerRequest::Create)?;
     let watch = Arc::<TargetWatchdog>::default();
     let (done, outcome) = sync_channel(1);
     let watched = Arc::clone(&watch);
     // The work may hang with its target for ever. It ends with the process.
-    std::thread::Builder::new().spawn(move || drop(done.send(handle_request(repository, request, &watched))))?;
+    std::thread::Builder::new().spawn(move || drop(done.send(handle_request(repository, cache, request, &watched))))?;
     loop {
         match outcome.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(outcome) => return outcome.map_err(|error| with_address(watch.attribute_error(error))),
@@ -60,10 +65,11 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
 
 pub fn open_repository(
     repository: &Repository,
+    cache: Option<MetadataCache>,
     watch: &Arc<TargetWatchdog>,
     creates: bool,
 ) -> Result<(OpenRepository, RepositoryLocks, Arc<MonitoredBackend>), BackupError> {
-    let backend = Arc::new(MonitoredBackend::open(repository, Arc::clone(watch))?);
+    let backend = Arc::new(MonitoredBackend::open(repository, cache, Arc::clone(watch))?);
     let backends = RepositoryBackends::new(backend.clone(), None);
     let closed =
         rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(from_rustic)?;
@@ -91,10 +97,11 @@ fn repository_config() -> ConfigOptions {
 /// Returns the last frame of the answer.
 fn handle_request(
     repository: Repository,
+    cache: Option<MetadataCache>,
     request: WorkerRequest,
     watch: &Arc<TargetWatchdog>,
 ) -> Result<WorkerFrame, BackupError> {
-    let (opened, locks, backend) = open_repository(&repository, watch, request == WorkerRequest::Create)?;
+    let (opened, locks, backend) = open_repository(&repository, cache, watch, request == WorkerRequest::Create)?;
     match request {
         WorkerRequest::Create | WorkerRequest::Open => {}
         WorkerRequest::Discard => discard_repository(&backend)?,

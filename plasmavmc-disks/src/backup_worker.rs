@@ -44,9 +44,18 @@ pub struct BackupWorker {
 }
 
 impl BackupWorker {
-    pub async fn start(repository: &Repository, request: WorkerRequest) -> Result<Self, Rejection> {
+    /// Work that checks or prunes a repository gets no `cache`.
+    pub async fn start(
+        repository: &Repository,
+        cache: Option<&Path>,
+        request: WorkerRequest,
+    ) -> Result<Self, Rejection> {
         let mut worker = Self::spawn().await.map_err(worker_error)?;
-        let request = WorkerFrame::Request(repository.clone(), request);
+        let request = WorkerFrame::Request {
+            repository: repository.clone(),
+            cache: cache.map(Path::to_owned),
+            request,
+        };
         worker.send(&request, &[]).await?;
         Ok(worker)
     }
@@ -76,8 +85,12 @@ impl BackupWorker {
     }
 
     /// Carries out a request without an answer.
-    pub async fn run_request(repository: &Repository, request: WorkerRequest) -> Result<(), Rejection> {
-        match Self::start(repository, request).await?.receive_frame().await?.0 {
+    pub async fn run_request(
+        repository: &Repository,
+        cache: Option<&Path>,
+        request: WorkerRequest,
+    ) -> Result<(), Rejection> {
+        match Self::start(repository, cache, request).await?.receive_frame().await?.0 {
             WorkerFrame::Done => Ok(()),
             other => Err(unexpected_frame(&other)),
         }
@@ -127,8 +140,12 @@ impl BackupWorker {
     }
 
     /// Returns all of a backup except its disks, and a worker that reads those.
-    pub async fn open_backup(repository: &Repository, id: &str) -> Result<(Self, BackupManifest), Rejection> {
-        let mut worker = Self::start(repository, WorkerRequest::Read { id: id.to_owned() }).await?;
+    pub async fn open_backup(
+        repository: &Repository,
+        cache: Option<&Path>,
+        id: &str,
+    ) -> Result<(Self, BackupManifest), Rejection> {
+        let mut worker = Self::start(repository, cache, WorkerRequest::Read { id: id.to_owned() }).await?;
         let manifest = worker.read_manifest().await?;
         Ok((worker, manifest))
     }

@@ -45,6 +45,8 @@ pub struct DiskContext {
     pub images: ImageManager,
     pub cache: Cache,
     pub vm_locks: Arc<VmDiskLocks>,
+    /// The directory for copies of the metadata of backup repositories.
+    pub backup_cache: std::path::PathBuf,
     /// The settings of the server with these names.
     pub storage_address: Option<IpAddr>,
     pub replica_ports: RangeInclusive<u16>,

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
+use std::path::PathBuf;
 
 use plasmavmc_types::{Backup, Repository, Retention, ShortName, VmId};
 use serde::{Deserialize, Serialize};
@@ -76,7 +77,12 @@ pub struct NewBackup {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerFrame {
-    Request(Repository, WorkerRequest),
+    Request {
+        repository: Repository,
+        /// Where this host keeps copies of metadata. `None`: everything is read from the target.
+        cache: Option<PathBuf>,
+        request: WorkerRequest,
+    },
     /// The worker is busy, and its target answers.
     Alive,
     Backups(Vec<Backup>),

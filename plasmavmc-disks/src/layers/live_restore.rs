@@ -135,7 +135,10 @@ impl Restorer {
             .with_view(|view| Some(view.backup_targets.get(target)?.value.repository.clone()));
         let repository =
             repository.ok_or_else(|| DisksError::Peer(format!("backup target {target} was removed: add it again")))?;
-        Ok(BackupWorker::open_backup(&repository, &self.record.backup).await?.0)
+        let cache = Some(self.disks.context.backup_cache.as_path());
+        Ok(BackupWorker::open_backup(&repository, cache, &self.record.backup)
+            .await?
+            .0)
     }
 
     fn runtime_file(&self, name: &str) -> PathBuf {

@@ -323,6 +323,7 @@ impl Provisioner {
             cache,
             vm_locks: Arc::clone(&deps.images.vm_locks),
             images: deps.images,
+            backup_cache: config.state_dir.join("backup-cache"),
             storage_address: config.storage_address,
             replica_ports: config.replica_ports.clone(),
             resync_mb: config.resync_mb,

@@ -19,6 +19,7 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn open(
     repository: &Repository,
+    cache: Option<&std::path::Path>,
     BrowseBackupRequest {
         id, path, with_content, ..
     }: BrowseBackupRequest,
@@ -26,7 +27,7 @@ pub async fn open(
     let permit = WORKERS.try_acquire().map_err(|_| {
         Reason::TooManyOperations.error("too many files are being read from backups: try again when one is done")
     })?;
-    let worker = BackupWorker::start(repository, WorkerRequest::Browse { id, path, with_content }).await?;
+    let worker = BackupWorker::start(repository, cache, WorkerRequest::Browse { id, path, with_content }).await?;
     let responses = stream::try_unfold((worker, permit), |(mut worker, permit)| async {
         let response = next_response(&mut worker).await?;
         Ok(response.map(|response| (response, (worker, permit))))

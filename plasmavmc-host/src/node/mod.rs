@@ -17,6 +17,7 @@ mod volumes;
 use plasmavmc_api::transfer::TransferStream;
 use std::fmt;
 use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +70,10 @@ pub struct LocalNodeInner {
 }
 
 impl LocalNode {
+    fn backup_cache(&self) -> Option<&Path> {
+        Some(&self.disks.as_ref()?.context.backup_cache)
+    }
+
     fn find_vm(&self, reference: &str) -> Result<VmId, ApiError> {
         self.backend.cache.read(|view| self.backend.find_vm(view, reference))
     }
@@ -158,24 +163,25 @@ impl LocalHost for LocalNode {
     }
 
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, WorkerRequest::Create).await?)
+        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Create).await?)
     }
 
     async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, WorkerRequest::Discard).await?)
+        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Discard).await?)
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
         let owned = repository.clone();
+        let cache = self.backup_cache().map(Path::to_owned);
         let list = async move {
-            let mut worker = BackupWorker::start(&owned, WorkerRequest::List).await?;
+            let mut worker = BackupWorker::start(&owned, cache.as_deref(), WorkerRequest::List).await?;
             worker.read_backup_list().await.map_err(ApiError::from)
         };
         self.backup_listings.share(repository, list).await
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
-        Ok(BackupWorker::open_backup(repository, &id).await?.1)
+        Ok(BackupWorker::open_backup(repository, self.backup_cache(), &id).await?.1)
     }
 
     async fn browse_backup(
@@ -183,10 +189,10 @@ impl LocalHost for LocalNode {
         repository: &Repository,
         request: api::BrowseBackupRequest,
     ) -> Result<TransferStream<api::BrowseBackupResponse>, ApiError> {
-        browse::open(repository, request).await
+        browse::open(repository, self.backup_cache(), request).await
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, WorkerRequest::Delete { id }).await?)
+        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Delete { id }).await?)
     }
 }

@@ -43,7 +43,7 @@ pub async fn write_backup(
     backend
         .wait_for(|view| (!backups::is_prune_running(view, target)).then_some(()))
         .await?;
-    let mut writer = BackupWorker::start(&repository, Ask::Write(new)).await?;
+    let mut writer = BackupWorker::start(&repository, job.backup_cache(), Ask::Write(new)).await?;
     let before = writer.read_sizes().await?;
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
@@ -143,7 +143,7 @@ async fn expire_backups(
         return Ok(());
     };
     job.report_step("deleting expired backups", 0);
-    let expired = BackupWorker::run_request(&repository, request).await;
+    let expired = BackupWorker::run_request(&repository, job.backup_cache(), request).await;
     expired.map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
         rejection(Reason::NotExpired, message)

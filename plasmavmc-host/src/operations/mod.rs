@@ -55,6 +55,10 @@ impl DiskJob {
         &self.backend
     }
 
+    fn backup_cache(&self) -> Option<&std::path::Path> {
+        Some(&self.disks.context.backup_cache)
+    }
+
     fn with_view<T>(&self, reader: impl FnOnce(&ClusterView) -> T) -> T {
         self.backend.cache.read(reader)
     }

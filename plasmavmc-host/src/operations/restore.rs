@@ -46,9 +46,10 @@ struct DiskSource {
 async fn open_backup(
     job: &DiskJob,
     (target, id, is_live): BackupSource<'_>,
+    cache: Option<&std::path::Path>,
 ) -> Result<(DiskSource, BackupManifest), ApiError> {
     let repository = targets::repository(job.backend(), target.as_str())?;
-    let (reader, mut saved) = BackupWorker::open_backup(&repository, id).await?;
+    let (reader, mut saved) = BackupWorker::open_backup(&repository, cache, id).await?;
     saved.backup.vm = job.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
     let source = DiskSource {
         target: target.clone(),
@@ -98,7 +99,7 @@ async fn stage_backup(
 }
 
 pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, OperationError> {
-    let (source, saved) = open_backup(job, source).await?;
+    let (source, saved) = open_backup(job, source, job.backup_cache()).await?;
     let spec = job.with_view(|view| {
         let vm_disks = VmDisks::for_vm(view, vm)?;
         check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
@@ -179,7 +180,7 @@ pub async fn restore_as_new_vm(
     work: &DiskTask,
     source: BackupSource<'_>,
 ) -> Result<String, OperationError> {
-    let (source, saved) = open_backup(job, source).await?;
+    let (source, saved) = open_backup(job, source, job.backup_cache()).await?;
     let notes = create_vm_from_backup(job, (source, &saved), vm, work).await?;
     let outcome = match work {
         DiskTask::Open { .. } => "the VM is starting without a network and will be deleted after a day",
@@ -194,7 +195,8 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let backend = job.backend();
     let failed = |why: String| Reason::NotBooted.error(why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
-    let (source, saved) = open_backup(job, (target, &last.id, true)).await?;
+    // After a disaster, nobody has the cache.
+    let (source, saved) = open_backup(job, (target, &last.id, true), None).await?;
     if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {
         return Err(failed(
             "the VM has no guest agent, which is required to verify that it boots".to_owned(),
