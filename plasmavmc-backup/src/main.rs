@@ -60,8 +60,11 @@ enum Command {
 struct ExpireArgs {
     /// Repository directory. The key is read from RESTIC_PASSWORD
     repository: PathBuf,
-    /// Keep all backups received within this many days. This is how long you have to notice an
-    /// attack
+    /// Keep all backups received within this many hours, but no longer than --keep-within
+    #[arg(long, value_name = "HOURS", default_value_t = 24)]
+    keep_all: u16,
+    /// Keep the first backup of each hour for this many days. This is how long you have to notice
+    /// an attack
     #[arg(long, value_name = "DAYS", default_value_t = 30)]
     keep_within: u16,
     /// Number of most recent backups to keep per VM
@@ -93,14 +96,16 @@ fn main() -> anyhow::Result<ExitCode> {
     };
     let keep = Retention {
         last: flags.keep_last,
+        hourly: 0,
         daily: flags.keep_daily,
         weekly: flags.keep_weekly,
         monthly: flags.keep_monthly,
         yearly: flags.keep_yearly,
     };
-    println!(
-        "backups deleted: {}",
-        expire::run(&repository, keep, flags.keep_within)?
-    );
+    let recent = expire::RecentBackups {
+        all_hours: flags.keep_all,
+        hourly_days: flags.keep_within,
+    };
+    println!("backups deleted: {}", expire::run(&repository, keep, recent)?);
     Ok(ExitCode::SUCCESS)
 }

@@ -207,6 +207,7 @@ fn apply_retention(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<
     // Whatever is asked, the newest one stays.
     (options.keep_last, options.keep_daily) = (count(keep.last.max(1)), count(keep.daily));
     (options.keep_weekly, options.keep_monthly) = (count(keep.weekly), count(keep.monthly));
+    options.keep_hourly = count(keep.hourly);
     options.keep_yearly = count(keep.yearly);
     let judged = options.apply(snapshots, &Zoned::now()).map_err(from_rustic)?;
     let unwanted = judged.into_iter().filter(|judged| !judged.keep);

@@ -97,6 +97,11 @@ pub struct BackupPlan {
 }
 
 impl BackupPlan {
+    /// A freeze of its file systems stalls a guest, on Windows for seconds. That is too much every few minutes.
+    pub fn freezes_guests(&self) -> bool {
+        self.every_s.get() >= 15 * 60
+    }
+
     pub fn covers_vm(&self, vm: VmId, spec: &VmSpec) -> bool {
         let has_labels = self
             .labels
@@ -111,10 +116,11 @@ impl BackupPlan {
     }
 }
 
-/// How many backups of a VM are kept: the newest N, and the last one of each of N days, weeks, months and years.
+/// How many backups of a VM are kept: the newest N, and the last one of each of N hours, days, weeks, months and years.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Retention {
     pub last: u32,
+    pub hourly: u32,
     pub daily: u32,
     pub weekly: u32,
     pub monthly: u32,
@@ -124,6 +130,7 @@ pub struct Retention {
 impl Retention {
     pub const DEFAULT: Self = Self {
         last: 3,
+        hourly: 0,
         daily: 7,
         weekly: 4,
         monthly: 6,

@@ -32,6 +32,9 @@ pub struct RestorePoints {
     /// Why hosts cannot merge unreferenced layers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub merge_problems: BTreeMap<HostId, String>,
+    /// The hosts whose merges do not keep up with the backups. Planned backups wait for them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub merge_backlogs: BTreeSet<HostId>,
     /// The seals that all hosts keep for the resync of each replica, oldest first.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<HostId, Vec<OperationId>>,

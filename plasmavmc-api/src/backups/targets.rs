@@ -25,8 +25,8 @@ use crate::{ApiError, Backend, LocalHost, Member};
 
 /// 190 bits.
 const KEY_LENGTH: usize = 32;
-/// No layers are merged during a backup. Without a gap between backups they pile up, until a replica cannot resync.
-const MIN_INTERVAL_S: u64 = 3600;
+/// Even a backup without changes takes seconds.
+const MIN_INTERVAL_S: u64 = 60;
 const MAX_CONCURRENCY: u32 = 16;
 /// Leaves time to answer a client with the default timeout.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -63,6 +63,7 @@ pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
         at_s: plan.at_s,
         time_zone: plan.time_zone.clone().unwrap_or_else(|| UTC.to_owned()),
         keep_last: plan.keep.last,
+        keep_hourly: plan.keep.hourly,
         keep_daily: plan.keep.daily,
         keep_weekly: plan.keep.weekly,
         keep_monthly: plan.keep.monthly,
@@ -228,6 +229,7 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
     let labels = checks.ok_or_record("labels", requested.labels.iter().map(label).collect());
     let keep = Retention {
         last: requested.keep_last,
+        hourly: requested.keep_hourly,
         daily: requested.keep_daily,
         weekly: requested.keep_weekly,
         monthly: requested.keep_monthly,
@@ -236,10 +238,7 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
     if requested.every_s < MIN_INTERVAL_S {
         checks.reject(
             "every_s",
-            format!(
-                "must be at least one hour, not {} s: more frequent backups can keep replicas from syncing",
-                requested.every_s
-            ),
+            format!("must be at least one minute, not {} s", requested.every_s),
         );
     }
     if keep == Retention::default() {

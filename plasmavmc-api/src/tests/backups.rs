@@ -39,9 +39,9 @@ fn plan(every_s: u64) -> api::BackupPlan {
 }
 
 #[test]
-fn a_plan_runs_at_most_once_an_hour() {
-    check_fields(targets::set_plan(&with_target(), &plan(3599)), &["every_s"]);
-    drop(targets::set_plan(&with_target(), &plan(3600)).unwrap());
+fn a_plan_runs_at_most_once_a_minute() {
+    check_fields(targets::set_plan(&with_target(), &plan(59)), &["every_s"]);
+    drop(targets::set_plan(&with_target(), &plan(60)).unwrap());
 }
 
 #[test]

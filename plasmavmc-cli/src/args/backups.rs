@@ -316,7 +316,7 @@ pub enum TargetCommand {
 pub enum PlanCommand {
     /// Create or replace a backup plan. VMs without a backup are backed up immediately
     #[command(
-        after_help = "Examples:\n  plasmavmc backup plan set nightly\n  plasmavmc backup plan set hourly --label env=prod --every 1h --keep-last 24"
+        after_help = "Examples:\n  plasmavmc backup plan set nightly\n  plasmavmc backup plan set often --label env=prod --every 5m --keep-last 12"
     )]
     Set(PlanArgs),
     /// List backup plans
@@ -354,7 +354,7 @@ pub struct PlanArgs {
     /// Only VMs with this label (repeatable; all must match)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Interval between backups; at least 1h
+    /// Interval between backups; at least 1m. Below 15m, the guests' file systems are not frozen
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
     pub every: Duration,
     /// Time of day that the schedule is aligned to
@@ -366,6 +366,9 @@ pub struct PlanArgs {
     /// Number of most recent backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.last)]
     pub keep_last: u32,
+    /// Number of hourly backups to keep per VM [default: 24 if the interval is at most 1h, otherwise 0]
+    #[arg(long, value_name = "N")]
+    pub keep_hourly: Option<u32>,
     /// Number of daily backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.daily)]
     pub keep_daily: u32,
@@ -384,7 +387,7 @@ pub struct PlanArgs {
     /// Disable restore tests
     #[arg(long, conflicts_with = "test_every")]
     pub no_test: bool,
-    /// Number of VMs that each host backs up or tests in parallel
+    /// Number of VMs that each host backs up in parallel
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub parallel: u32,
 }

@@ -421,6 +421,9 @@ fn plan_from_args(args: PlanArgs) -> BackupPlan {
             .time_zone
             .unwrap_or_else(|| TimeZone::system().iana_name().unwrap_or_default().to_owned()),
         keep_last: args.keep_last,
+        keep_hourly: args
+            .keep_hourly
+            .unwrap_or(if args.every.as_secs() <= 3600 { 24 } else { 0 }),
         keep_daily: args.keep_daily,
         keep_weekly: args.keep_weekly,
         keep_monthly: args.keep_monthly,

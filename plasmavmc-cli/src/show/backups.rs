@@ -125,6 +125,7 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
         .column("RETENTION", |plan| {
             let counts = [
                 (plan.keep_last, "last"),
+                (plan.keep_hourly, "hourly"),
                 (plan.keep_daily, "daily"),
                 (plan.keep_weekly, "weekly"),
                 (plan.keep_monthly, "monthly"),

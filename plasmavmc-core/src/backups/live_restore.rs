@@ -1,6 +1,6 @@
 //! What a live restore needs from the rest of the cluster, and what users are told about it.
 
-use plasmavmc_types::{LiveRestore, ShortName, VmRecord};
+use plasmavmc_types::{DiskTask, LiveRestore, ShortName, Task, VmRecord};
 
 use super::is_temporary_vm;
 use crate::view::{ClusterView, VmView};
@@ -17,8 +17,13 @@ pub fn reading_from<'a>(
     all.filter(move |(record, restore)| restore.target == *target && !is_temporary_vm(record))
 }
 
-/// Also counts temporary VMs, and the restores that an undo would bring back.
+/// Also counts temporary VMs, the restores that an undo would bring back, and the jobs that read backups.
 pub fn postpones_expiry(view: &ClusterView, target: &ShortName) -> bool {
+    let reads = |task: &Task| match task {
+        Task::Disks { work, .. } => !matches!(work, DiskTask::Backup { .. }) && work.backup_target() == Some(target),
+        Task::Repository { target: checked, .. } => checked == target,
+        _ => false,
+    };
     let undone = view.vms.values().filter_map(|vm| {
         vm.restore_points
             .as_ref()?
@@ -33,6 +38,7 @@ pub fn postpones_expiry(view: &ClusterView, target: &ShortName) -> bool {
         .filter_map(VmView::live_restore)
         .chain(undone)
         .any(|restore| restore.target == *target)
+        || super::unfinished_tasks(view).any(reads)
 }
 
 pub fn describe(record: &VmRecord, restore: &LiveRestore) -> String {

@@ -1,7 +1,8 @@
-//! Which backups and tests are due, and what is wrong with them.
+//! The backups of VMs, and what is wrong with them.
 
 pub mod live_restore;
 pub mod restored;
+pub mod schedule;
 pub mod targets;
 
 use std::cmp::Reverse;
@@ -21,8 +22,6 @@ use crate::vms::lifecycle::{Rejection, rejection};
 
 /// The same for a VM from which people copy files. It is deleted after a day.
 pub const OPENED_BACKUP_LABEL: &str = "backup-open";
-/// A backup that has failed is tried again after this time, unless the next one is due earlier.
-const RETRY_DELAY_MS: u64 = 10 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// The number of weeks that the weekly check takes to read all data.
@@ -142,14 +141,6 @@ pub fn rename_vm_in_plans(
     write
 }
 
-/// When the latest backup of a plan became due. `utc_offset_s` is that of its time zone.
-fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
-    let interval_ms = i128::from(plan.every_s.get()) * 1000;
-    let at_ms = (i128::from(plan.at_s) - i128::from(utc_offset_s)) * 1000;
-    let since_ms = i128::from(now_ms) - (i128::from(now_ms) - at_ms).rem_euclid(interval_ms);
-    u64::try_from(since_ms).unwrap_or(0)
-}
-
 /// When a plan has made its last backup of a VM. A time in the future comes from a clock that was wrong, and must not stop
 /// backups until then.
 fn last_backup_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
@@ -188,102 +179,6 @@ fn disk_task(task: &Task) -> Option<&DiskTask> {
         Task::Disks { work, .. } => Some(work),
         _ => None,
     }
-}
-
-fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
-    let is_done = last_backup_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
-    let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_DELAY_MS;
-    !is_done && !state.failure.as_ref().is_some_and(waits)
-}
-
-fn is_restore_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
-    let (Some(every_s), Some(last)) = (plan.test_every_s, &state.last) else {
-        return false;
-    };
-    let interval_ms = every_s.get().saturating_mul(1000);
-    let has_passed = |at_ms: u64, wait_ms: u64| now_ms.abs_diff(at_ms) >= wait_ms;
-    match (&state.test_failure, &state.booted) {
-        (Some(failure), _) => has_passed(failure.at_ms, interval_ms.min(DAY_MS)),
-        (None, Some(booted)) => booted.id != last.id && has_passed(booted.tested_at_ms, interval_ms),
-        (None, None) => true,
-    }
-}
-
-/// The next scheduled job for this host: the VM with the oldest backup first, and tests only when no backup is due.
-/// `utc_offset_s` gives the current offset of a time zone.
-pub fn next_due_task(
-    view: &ClusterView,
-    host: HostId,
-    now_ms: u64,
-    utc_offset_s: impl Fn(&str) -> i32,
-) -> Option<Task> {
-    let open = view.unfinished_operations();
-    let is_planned = |task: &Task| matches!(disk_task(task), Some(DiskTask::Backup { .. } | DiskTask::Test { .. }));
-    let running = open
-        .filter(|job| job.host() == Some(host) && is_planned(&job.task))
-        .count();
-    let mut due = Vec::new();
-    for record in view.vm_records() {
-        let plans = plans_for_vm(view, record).into_iter();
-        for (name, plan) in plans.filter(|(_, plan)| running < plan.parallel.get() as usize) {
-            let vm = record.id();
-            let Some(disks) = VmDisks::for_vm(view, vm).ok().filter(|disks| disks.host == host) else {
-                continue;
-            };
-            let state = backup_state(view, vm, &plan.target);
-            let target = plan.target.clone();
-            let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
-            let (work, order) = if is_backup_due(name, since_ms, &state, now_ms) {
-                let last_ms = last_backup_ms(name, &state, now_ms).unwrap_or(0);
-                let plan = Some(name.clone());
-                (DiskTask::Backup { target, plan }, last_ms)
-            } else if is_restore_test_due(plan, &state, now_ms) {
-                (DiskTask::Test { target }, u64::MAX)
-            } else {
-                continue;
-            };
-            if disks.admit_job(&work).is_ok() {
-                let name = record.spec().name.clone();
-                due.push((order, Task::Disks { vm, name, work }));
-            }
-        }
-    }
-    let first = due.into_iter().min_by_key(|(order, _)| *order);
-    first
-        .map(|(_, task)| task)
-        .or_else(|| due_maintenance(view, host, now_ms))
-}
-
-/// The first online host prunes each target once a day, and checks it once a week.
-fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
-    let targets = view
-        .backup_targets
-        .iter()
-        .filter(|_| snapshots::is_first_online_host(view, host));
-    // While all its plans are disabled, a target may still belong to the cluster that they were restored from.
-    let is_dormant = |name: &ShortName| {
-        let mut plans = view
-            .backup_plans
-            .values()
-            .filter(|plan| plan.value.target == *name)
-            .peekable();
-        plans.peek().is_some() && plans.all(|plan| plan.value.is_disabled)
-    };
-    targets
-        .filter(|(name, _)| !is_target_in_use(view, name) && !is_dormant(name))
-        .find_map(|(name, target)| {
-            let work = if !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS {
-                RepositoryTask::Prune
-            } else if now_ms.abs_diff(target.value.checked_at_ms.unwrap_or(0)) >= WEEK_MS {
-                RepositoryTask::WeeklyCheck
-            } else {
-                return None;
-            };
-            Some(Task::Repository {
-                target: name.clone(),
-                work,
-            })
-        })
 }
 
 /// Which part of the data the weekly check reads now, from 1 to [`WEEKS_PER_FULL_CHECK`].
@@ -362,6 +257,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
                 blocking_reason(view, vm, target, &state),
             ) {
                 (Some(late), why) => {
+                    let why = why.or_else(|| schedule::delay_reason(view, vm, target, now_ms));
                     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
                     let text = format!("the backup of VM {name} to {target} is overdue. {late}{why}");
                     add(subject, SHORT_DELAY_MS, text);

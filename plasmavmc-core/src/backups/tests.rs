@@ -3,6 +3,7 @@ use std::num::NonZeroU64;
 
 use plasmavmc_types::{BackupTarget, BootTestedBackup, OperationState, Repository, Retention};
 
+use super::schedule::*;
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
 use crate::snapshots::tests::{change, disk, name, with_disk, with_work};
@@ -118,12 +119,9 @@ fn a_host_backs_up_its_own_vms_oldest_first_and_within_the_limit() {
         (next(&cluster, 1).as_deref(), next(&cluster, 2)),
         (Some("VM vm2"), None)
     );
-    let busy = with_work(
-        cluster.clone(),
-        OperationState::Running,
-        DiskTask::Test { target: name("nas") },
-    );
-    assert_eq!(next(&busy, 1), None);
+    let beside = |work| next(&with_work(cluster.clone(), OperationState::Running, work), 1);
+    assert_eq!(beside(backup_task()), None);
+    assert_eq!(beside(DiskTask::Test { target: name("nas") }).unwrap(), "VM vm2");
     let found = coverage(&cluster.view, |_| true);
     assert_eq!(
         (found.vms, found.backed_up, found.boot_tested, found.oldest_ms),
@@ -365,4 +363,45 @@ fn the_problem_of_a_target_is_cleared_only_by_work_that_would_have_found_it() {
         let problem = &view.backup_targets[&name("nas")].value.problem;
         assert_eq!(problem.is_empty(), is_cleared, "{failed:?}, then {succeeded:?}");
     }
+}
+
+fn backup_task() -> DiskTask {
+    DiskTask::Backup {
+        target: name("nas"),
+        plan: None,
+    }
+}
+
+#[test]
+fn a_planned_backup_waits_for_merges_but_not_for_ever() {
+    let mut cluster = with_work(planned(), OperationState::Done, backup_task());
+    cluster
+        .view
+        .operations
+        .values_mut()
+        .for_each(|job| job.value.updated_at_ms = TODAY_MS);
+    let next = |cluster: &Cluster, hours: u64| {
+        next_due_task(&cluster.view, host_id(1), TODAY_MS + hours * HOUR_MS, |_| 0)
+            .unwrap()
+            .subject()
+    };
+    assert_eq!(next(&cluster, 0), "VM vm1");
+    change(&mut cluster, 1, |points| points.merge_backlogs = [host_id(1)].into());
+    assert_eq!([next(&cluster, 0), next(&cluster, 1)], ["VM vm2", "VM vm1"]);
+    // This host no longer has the disks.
+    change(&mut cluster, 1, |points| points.merge_backlogs = [host_id(2)].into());
+    assert_eq!(next(&cluster, 0), "VM vm1");
+}
+
+#[test]
+fn backups_leave_a_gap_for_pruning_which_grows_each_day() {
+    let cluster = with_disk(planned(), 3, 2);
+    let next = |host, hours: u64| {
+        next_due_task(&cluster.view, host_id(host), TODAY_MS + hours * HOUR_MS, |_| 0).map(|task| task.verb())
+    };
+    assert_eq!(next(1, 25), Some("prune"));
+    assert_eq!(
+        [23, 24, 25, 49, 50].map(|hours| next(2, hours).is_some()),
+        [true, false, true, false, true]
+    );
 }

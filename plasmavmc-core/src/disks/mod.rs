@@ -210,6 +210,8 @@ pub enum Action {
         report: ScrubReport,
         is_finished: bool,
     },
+    /// Store whether planned backups have to wait for the merges of this host.
+    ReportBacklog(bool),
     /// Store which snapshots this host has, and why it cannot merge.
     Report(Option<String>),
 }
@@ -302,6 +304,7 @@ struct Round {
     /// The lower layers of the merges that have no room.
     trimmed: BTreeSet<LayerName>,
     has_released_pins: bool,
+    reported_backlog: Option<bool>,
     /// The layers that cannot be compared now.
     uncompared: BTreeSet<LayerName>,
     /// A failure ends the upkeep of the layers. The scrub goes on: damage may be the cause.
@@ -367,6 +370,7 @@ impl Owner {
         match action {
             Action::Report(_) if outcome != Outcome::Done => self.continue_after(RETRY_PAUSE_MS),
             Action::Report(_) => {}
+            Action::ReportBacklog(is_behind) => self.round.reported_backlog = Some(*is_behind),
             Action::Repair(..) => self.record_repair(&outcome),
             _ if self.round.is_scrubbing => self.record_scrub(action, outcome),
             _ => self.record_upkeep(input, action, outcome),

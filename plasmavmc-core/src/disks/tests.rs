@@ -480,3 +480,33 @@ fn a_cluster_loses_a_comparison_only_on_evidence() {
         assert_eq!(judge(own, other), verdict, "{own:?} against {other:?}");
     }
 }
+
+#[test]
+fn layers_that_pile_up_under_a_backup_plan_are_reported_until_they_are_merged() {
+    let reports = |cluster: &Cluster, layers: usize| {
+        let mut found = files(1, true);
+        let file = found[0].layers["upper"];
+        let tags = Vec::from_iter(std::iter::once(ACTIVE.to_owned()).chain((0..layers).map(|it| it.to_string())));
+        found[0].layers = tags.iter().map(|tag| (tag.clone(), file)).collect();
+        found[0].tree = LayerTree(
+            (1..)
+                .zip(&tags)
+                .map(|(next, tag)| (tag.clone(), tags.get(next).cloned()))
+                .collect(),
+        );
+        round(&mut Owner::default(), cluster, 0, |action| match action {
+            Action::Inspect => Outcome::Inspected(found.clone()),
+            _ => Outcome::Done,
+        })
+    };
+    let mut cluster = with_work(running(), OperationState::Running, DiskTask::Export);
+    assert_eq!(reports(&cluster, 6), []);
+    cluster
+        .view
+        .put(Entry::BackupPlan(name("often"), crate::backups::tests::plan()), 1);
+    assert_eq!(reports(&cluster, 5), []);
+    assert_eq!(reports(&cluster, 6), [Action::ReportBacklog(true)]);
+    change(&mut cluster, 1, |points| points.merge_backlogs = [host_id(1)].into());
+    assert_eq!(reports(&cluster, 2), []);
+    assert_eq!(reports(&cluster, 1), [Action::ReportBacklog(false)]);
+}

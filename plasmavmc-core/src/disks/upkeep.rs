@@ -19,6 +19,8 @@ const BACKGROUND_BYTES: u64 = 256 << 20;
 /// How long merges and backups wait for a host that is recording its checksums, and for one that does not answer.
 const RECORDING_PATIENCE_MS: u64 = 600_000;
 const SILENCE_PATIENCE_MS: u64 = 5000;
+/// Nothing is merged during a backup. With this many layers that nobody needs, the next one waits.
+const BACKLOG_LAYERS: usize = 6;
 const MIN_POLL_MS: u64 = 100;
 /// Each failure doubles the time until a checkpoint after a repair is tried again, up to about 40 minutes.
 const MAX_DOUBLINGS: u32 = 9;
@@ -71,6 +73,31 @@ fn waits_for_scrub(input: &OwnerInput<'_>) -> bool {
     may_hide_damage(input) && (scrub::has_operation(view, vm) || is_due())
 }
 
+fn has_reported_backlog(input: &OwnerInput<'_>) -> bool {
+    snapshots::restore_points(input.view, input.vm)
+        .merge_backlogs
+        .contains(&input.host)
+}
+
+/// A backlog lasts until nothing is left to merge.
+fn has_backlog(input: &OwnerInput<'_>, files: &[DiskFiles]) -> bool {
+    let record = input.view.vm_record(input.vm);
+    if record.is_none_or(|record| crate::backups::plans_for_vm(input.view, record).is_empty()) {
+        return false;
+    }
+    let kept = snapshots::kept_tags(input.view, input.vm);
+    files.iter().any(|disk| {
+        let unneeded = disk
+            .tree
+            .chain(ACTIVE)
+            .into_iter()
+            .skip(1)
+            .filter(|tag| !kept.contains(*tag));
+        (unneeded.count() >= BACKLOG_LAYERS || has_reported_backlog(input))
+            && matches!(next_compaction(input, disk, &kept), Some(Action::Merge(_)))
+    })
+}
+
 fn urgency(input: &OwnerInput<'_>, bytes: u64) -> Urgency {
     if space::is_seal_urgent(bytes, input.headroom_bytes()) {
         Urgency::Urgent
@@ -103,6 +130,10 @@ impl Owner {
         let Some(files) = round.files.clone() else {
             return Some(Action::Inspect);
         };
+        let is_behind = has_backlog(input, &files);
+        if is_behind != round.reported_backlog.unwrap_or_else(|| has_reported_backlog(input)) {
+            return Some(Action::ReportBacklog(is_behind));
+        }
         let trusted = TrustedSeals::for_vm(input.view, input.vm);
         if may_change && let Some(purpose) = self.due_checkpoint(input, &files, &trusted) {
             return Some(Action::Checkpoint(purpose));
@@ -221,6 +252,7 @@ impl Owner {
         let waits_for_guest = input.role == Role::Running
             && !input.peers().is_empty()
             && input.load.is_none_or(|load| load.postpones_merges(layers))
+            && !has_reported_backlog(input)
             && input.headroom_bytes() >= held_bytes;
         if waits_for_guest || self.round.has_sealed && matches!(action, Action::Seal(_)) {
             self.continue_after(RETRY_PAUSE_MS);

@@ -492,6 +492,15 @@ pub fn record_host_report(
     (next != restore_points(view, vm)).then(|| edit_restore_points(view, vm, |points| *points = next))?
 }
 
+pub fn record_merge_backlog(view: &ClusterView, vm: VmId, host: HostId, is_behind: bool) -> Option<Transaction> {
+    edit_restore_points(view, vm, |points| {
+        points
+            .merge_backlogs
+            .retain(|other| *other != host && view.hosts.contains_key(other));
+        points.merge_backlogs.extend(is_behind.then_some(host));
+    })
+}
+
 /// The snapshot problems to alert on, by subject.
 pub fn problems(view: &ClusterView) -> BySubject<Problem> {
     let mut found = scrub::problems(view);

@@ -38,6 +38,8 @@ pub(crate) const LONG_CHAIN_LAYERS: usize = 32;
 pub enum SealPurpose {
     Snapshot,
     Backup,
+    /// A backup for which the guest's file systems are not frozen.
+    FrequentBackup,
     Export,
     Checkpoint,
     /// A checkpoint that is of use without the replicas, too: only sealed data has checksums.
@@ -49,8 +51,12 @@ pub enum SealPurpose {
 }
 
 impl SealPurpose {
-    /// Whether an operation reads the seal, which therefore should be consistent.
+    /// Whether an operation reads the seal.
     pub fn is_job(self) -> bool {
+        self.freezes_guest() || self == Self::FrequentBackup
+    }
+
+    pub fn freezes_guest(self) -> bool {
         matches!(self, Self::Snapshot | Self::Backup | Self::Export)
     }
 

@@ -300,7 +300,7 @@ impl Sealer<'_> {
         let (qmp, devices) = machine.borrow_monitor().await?;
         let chains = open_chains(&machine, &qmp, self.paths, self.sealed)?;
         let prepared = prepare_seals(&chains, &self.disks.context.drivers(), tag).await?;
-        if purpose.is_job() && machine.quiesce().await {
+        if purpose.freezes_guest() && machine.quiesce().await {
             self.consistency = Consistency::Frozen;
         }
         self.running = Some(RunningDisks {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use plasmavmc_api::backups::{format_mib, settings, targets};
 use plasmavmc_backup_protocol::{NewBackup, WorkerFrame, WorkerRequest as Ask};
-use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_core::{backups, snapshots};
@@ -33,7 +32,8 @@ pub async fn write_backup(
     // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.
     let steady = backend.wait_for(|view| snapshots::is_vm_steady(view, vm).then_some(()));
     let _ = timeout(VM_TRANSITION_TIMEOUT, steady).await;
-    let sealed = disks.seal(vm, job.id, SealPurpose::Backup).await?;
+    let purpose = job.with_view(|view| backups::schedule::seal_purpose(view, plan));
+    let sealed = disks.seal(vm, job.id, purpose).await?;
     let mut files = disks.firmware_state(vm, &sealed.spec).await?;
     files.extend(job.with_view(|view| settings::metadata_files(view, vm, &sealed.spec))?);
     let new = backup_metadata(vm, &sealed, plan, last.as_ref());

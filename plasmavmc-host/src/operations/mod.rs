@@ -143,7 +143,7 @@ pub async fn run_scheduler(backend: Backend) {
 
 async fn start_due_job(backend: &Backend) -> Result<(), ApiError> {
     let due = |view: &ClusterView| {
-        plans::next_due_task(view, backend.host, wall_ms(), |zone| utc_offset_s(zone).unwrap_or(0))
+        plans::schedule::next_due_task(view, backend.host, wall_ms(), |zone| utc_offset_s(zone).unwrap_or(0))
     };
     let is_due = backend.cache.read(|view| due(view).is_some());
     let decide = |view: &ClusterView| {

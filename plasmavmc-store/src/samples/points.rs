@@ -55,6 +55,7 @@ pub fn restore_points() -> RestorePoints {
         rolled_back_by: None,
         former_ids: Vec::new(),
         merge_problems: [].into(),
+        merge_backlogs: [].into(),
         disk_copy: None,
         disk_move: None,
         resync: None,
@@ -95,6 +96,7 @@ pub fn backup_plan() -> BackupPlan {
         created_at_ms: None,
         keep: Retention {
             last: 1,
+            hourly: 6,
             daily: 2,
             weekly: 3,
             monthly: 4,

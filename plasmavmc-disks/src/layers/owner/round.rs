@@ -130,6 +130,10 @@ impl<'a> Round<'a> {
                 let record = |view: &ClusterView| Ok(scrub::record(view, vm, disks.host, report, *is_finished));
                 disks.commit_change(record).await?;
             }
+            Action::ReportBacklog(is_behind) => {
+                let record = |view: &ClusterView| Ok(snapshots::record_merge_backlog(view, vm, disks.host, *is_behind));
+                disks.commit_change(record).await?;
+            }
             Action::Report(problem) => {
                 self.files = None;
                 self.report(problem.as_deref()).await?;

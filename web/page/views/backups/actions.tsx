@@ -24,6 +24,8 @@ import { LABELS_HINT, parseLabels, wrongLabels, wrongName } from '../vm/fields';
 
 const [HOUR_S, DAY_S] = [3600, 86_400];
 const INTERVALS: Record<number, string> = {
+  300: 'every 5 minutes',
+  900: 'every 15 minutes',
   [HOUR_S]: 'every hour',
   [6 * HOUR_S]: 'every 6 hours',
   [DAY_S]: 'every day',
@@ -203,6 +205,7 @@ export function ConfirmKey({ name, shownKey }: { name: string; shownKey?: string
 
 const RETENTION = {
   keepLast: 'Most recent',
+  keepHourly: 'Hourly',
   keepDaily: 'Daily',
   keepWeekly: 'Weekly',
   keepMonthly: 'Monthly',
@@ -224,6 +227,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
     atS = 7200n,
     testEveryS = BigInt(7 * DAY_S),
     keepLast = 3,
+    keepHourly = 0,
     keepDaily = 7,
     keepWeekly = 4,
     keepMonthly = 6,
@@ -241,6 +245,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
       .join('\n'),
     test_every_s: `${testEveryS}`,
     keepLast: `${keepLast}`,
+    keepHourly: `${keepHourly}`,
     keepDaily: `${keepDaily}`,
     keepWeekly: `${keepWeekly}`,
     keepMonthly: `${keepMonthly}`,

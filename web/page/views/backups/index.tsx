@@ -104,8 +104,8 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
       'Enable',
       () => api.backups.enableBackupPlan({ name }),
     );
-  const kept = ({ keepLast, keepDaily, keepWeekly, keepMonthly, keepYearly }: BackupPlan) =>
-    Object.entries({ newest: keepLast, daily: keepDaily, weekly: keepWeekly, monthly: keepMonthly, yearly: keepYearly })
+  const kept = ({ keepLast, keepHourly, keepDaily, keepWeekly, keepMonthly, keepYearly }: BackupPlan) =>
+    Object.entries({ newest: keepLast, hourly: keepHourly, daily: keepDaily, weekly: keepWeekly, monthly: keepMonthly, yearly: keepYearly })
       .flatMap(([name, amount]) => (amount ? [`${amount} ${name}`] : []))
       .join(', ');
   return (

@@ -179,7 +179,7 @@ impl KeeperStep<'_> {
             Action::ReleasePins if self.world.sites[self.site].is_full => {
                 self.commit_beside(|| Some(Pins::All.release(view, vm)?.1))
             }
-            Action::ReleasePins | Action::Report(_) => Some(true),
+            Action::ReleasePins | Action::Report(_) | Action::ReportBacklog(_) => Some(true),
             _ => return Some(self.work_on_files(sim, role, action).unwrap_or_else(|| failure(true))),
         };
         committed.map(|is_done| if is_done { Outcome::Done } else { Outcome::Postponed })

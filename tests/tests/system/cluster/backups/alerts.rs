@@ -3,7 +3,7 @@
 mod slow {
     use std::time::Duration;
 
-    use anyhow::{Result, ensure};
+    use anyhow::ensure;
     use plasmavmc_tests::lab::cluster::NamespaceCluster;
     use plasmavmc_tests::snapshots::run_script;
 
@@ -67,7 +67,7 @@ mod slow {
         plasmavmc vm stop $vm --force
         plasmavmc backup target add $vm $LAB/$vm --force >$vm.key; plasmavmc backup target confirm $vm <$vm.key
         [[ $vm == label ]] && which="--label plan=$vm" || which="--vm $vm"
-        plasmavmc backup plan set $vm --target $vm $which --every 1h --parallel 4 --no-test
+        plasmavmc backup plan set $vm --target $vm $which --every 1m --parallel 4 --no-test
         soon bash -c "ls $vm/snapshots | grep -q ."
     }
     "#;
@@ -76,20 +76,6 @@ mod slow {
     backs_up_again() { touch $1.now; soon bash -c "find $1/snapshots -type f -newer $1.now | grep -q ."; }
     "#;
 
-    /// The API refuses such a short interval, and with an hour this test would take two.
-    async fn run_every_minute(cluster: &NamespaceCluster, plan: &str) -> Result<()> {
-        let key = format!("/backup-plans/{plan}");
-        for host in 0..cluster.lab().hosts().len() {
-            // Only the leader takes it.
-            let _ = cluster
-                .client(host)?
-                .edit_stored(&key, |plan| plan["every_s"] = 60.into())
-                .await;
-        }
-        let check = format!("says '^{plan} .* 1m ' plasmavmc backup plan list");
-        run_script(cluster, 0, &check).await.map(drop)
-    }
-
     #[test]
     fn however_a_plan_breaks_an_alert_reaches_the_receiver() {
         with(NamespaceCluster::build(3), async |cluster| {
@@ -97,7 +83,6 @@ mod slow {
             let host_of = |case: &str| cluster.host_name(if case == "dead" { 2 } else { 0 });
             for (case, ..) in CASES {
                 run_script(cluster, 0, &format!("{PREPARE}new {case} {}", host_of(case))).await?;
-                run_every_minute(cluster, case).await?;
             }
             let early = receiver.alerts();
             ensure!(

@@ -1,0 +1,174 @@
+//! Which backup, restore test, pruning or check a host begins next.
+//!
+//! Backups may follow each other without a gap, but merges and pruning run only in one. So planned backups wait for them.
+//!
+//! Must never: let backups wait without a limit.
+
+use plasmavmc_types::{
+    BackupFailure, BackupPlan, BackupState, BackupTarget, DiskTask, HostId, Operation, RepositoryTask, ShortName, Task,
+    VmId,
+};
+
+use super::{
+    DAY_MS, WEEK_MS, backup_state, disk_task, is_prune_running, is_target_in_use, last_backup_ms, plans_for_vm,
+};
+use crate::disks::role;
+use crate::snapshots::seals::SealPurpose;
+use crate::snapshots::{self, VmDisks};
+use crate::view::ClusterView;
+
+/// A backup that has failed is tried again after this time, unless the next one is due earlier.
+const RETRY_DELAY_MS: u64 = 10 * 60_000;
+/// How long after a backup the next one waits for merges.
+const MERGE_GAP_MS: u64 = 3_600_000;
+/// How long new backups wait each day for the running ones to end, while their target is due for maintenance. The time
+/// grows by an hour for each day without success.
+const MIN_MAINTENANCE_GAP_MS: u64 = 10 * 60_000;
+const MAX_MAINTENANCE_GAP_MS: u64 = 6 * 3_600_000;
+
+/// When the latest backup of a plan became due. `utc_offset_s` is that of its time zone.
+pub(super) fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
+    let interval_ms = i128::from(plan.every_s.get()) * 1000;
+    let at_ms = (i128::from(plan.at_s) - i128::from(utc_offset_s)) * 1000;
+    let since_ms = i128::from(now_ms) - (i128::from(now_ms) - at_ms).rem_euclid(interval_ms);
+    u64::try_from(since_ms).unwrap_or(0)
+}
+
+pub(super) fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
+    let is_done = last_backup_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
+    let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_DELAY_MS;
+    !is_done && !state.failure.as_ref().is_some_and(waits)
+}
+
+pub(super) fn is_restore_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
+    let (Some(every_s), Some(last)) = (plan.test_every_s, &state.last) else {
+        return false;
+    };
+    let interval_ms = every_s.get().saturating_mul(1000);
+    let has_passed = |at_ms: u64, wait_ms: u64| now_ms.abs_diff(at_ms) >= wait_ms;
+    match (&state.test_failure, &state.booted) {
+        (Some(failure), _) => has_passed(failure.at_ms, interval_ms.min(DAY_MS)),
+        (None, Some(booted)) => booted.id != last.id && has_passed(booted.tested_at_ms, interval_ms),
+        (None, None) => true,
+    }
+}
+
+pub fn seal_purpose(view: &ClusterView, plan: Option<&ShortName>) -> SealPurpose {
+    match plan.and_then(|plan| view.backup_plans.get(plan)) {
+        Some(plan) if !plan.value.freezes_guests() => SealPurpose::FrequentBackup,
+        _ => SealPurpose::Backup,
+    }
+}
+
+fn is_backup(job: &Operation) -> bool {
+    matches!(disk_task(&job.task), Some(DiskTask::Backup { .. }))
+}
+
+/// Why the next planned backup of a VM has to wait.
+pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_ms: u64) -> Option<String> {
+    let is_at_work = |host: &HostId| view.open_session_epoch(*host).is_some() && role(view, vm, *host).is_some();
+    let is_recent =
+        |job: &Operation| is_backup(job) && job.vm() == Some(vm) && now_ms.abs_diff(job.updated_at_ms) < MERGE_GAP_MS;
+    if let Some(host) = snapshots::restore_points(view, vm)
+        .merge_backlogs
+        .into_iter()
+        .find(is_at_work)
+        && view.operations.values().any(|job| is_recent(&job.value))
+    {
+        let host = view.host_name(host);
+        return Some(format!(
+            "it waits until host {host} has merged the disk layers of earlier backups"
+        ));
+    }
+    let is_gap = due_repository_task(&view.backup_targets.get(target)?.value, now_ms).is_some_and(|(_, late_ms)| {
+        late_ms % DAY_MS < (MIN_MAINTENANCE_GAP_MS + late_ms / 24).min(MAX_MAINTENANCE_GAP_MS)
+    });
+    (is_gap || is_prune_running(view, target)).then(|| "it waits for the pruning or the check of its target".to_owned())
+}
+
+/// Why a backup that is due has not ended, if nothing has failed.
+pub(super) fn delay_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_ms: u64) -> Option<String> {
+    hold_reason(view, vm, target, now_ms).or_else(|| {
+        let host = view.vms.get(&vm)?.host();
+        let job = view.unfinished_operations().find(|job| is_backup(job) && job.host() == host)?;
+        Some(format!(
+            "the backup of {} is still running. If the link to the target is too slow for what the guests write, choose a \
+             longer interval",
+            job.task.subject()
+        ))
+    })
+}
+
+/// The next scheduled job for this host: maintenance, then the VM with the oldest backup, and then a restore test.
+/// `utc_offset_s` gives the current offset of a time zone.
+pub fn next_due_task(
+    view: &ClusterView,
+    host: HostId,
+    now_ms: u64,
+    utc_offset_s: impl Fn(&str) -> i32,
+) -> Option<Task> {
+    let open = || view.unfinished_operations();
+    let running = open().filter(|job| job.host() == Some(host) && is_backup(job)).count();
+    // A test needs the memory of another VM, which a failover or a reboot of hosts may need more.
+    let may_test = !open().any(|job| {
+        matches!(disk_task(&job.task), Some(DiskTask::Test { .. }))
+            || job.workflow().is_some_and(|it| it.kind.affects_hosts())
+    });
+    let mut due = Vec::new();
+    for record in view.vm_records() {
+        for (name, plan) in plans_for_vm(view, record) {
+            let vm = record.id();
+            let Some(disks) = VmDisks::for_vm(view, vm).ok().filter(|disks| disks.host == host) else {
+                continue;
+            };
+            let state = backup_state(view, vm, &plan.target);
+            let target = plan.target.clone();
+            let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
+            let (work, order) =
+                if running < plan.parallel.get() as usize && is_backup_due(name, since_ms, &state, now_ms) {
+                    let last_ms = last_backup_ms(name, &state, now_ms).unwrap_or(0);
+                    let plan = Some(name.clone());
+                    (DiskTask::Backup { target, plan }, last_ms)
+                } else if may_test && is_restore_test_due(plan, &state, now_ms) {
+                    (DiskTask::Test { target }, u64::MAX)
+                } else {
+                    continue;
+                };
+            if hold_reason(view, vm, &plan.target, now_ms).is_none() && disks.admit_job(&work).is_ok() {
+                let name = record.spec().name.clone();
+                due.push((order, Task::Disks { vm, name, work }));
+            }
+        }
+    }
+    let first = due.into_iter().min_by_key(|(order, _)| *order);
+    due_maintenance(view, host, now_ms).or(first.map(|(_, task)| task))
+}
+
+/// A target is pruned once a day, and checked once a week. Also returns for how long that has been due.
+fn due_repository_task(target: &BackupTarget, now_ms: u64) -> Option<(RepositoryTask, u64)> {
+    let due = |work, last_ms: u64, interval_ms| Some((work, now_ms.abs_diff(last_ms).checked_sub(interval_ms)?));
+    due(RepositoryTask::Prune, target.pruned_at_ms, DAY_MS)
+        .filter(|_| !target.is_append_only)
+        .or_else(|| due(RepositoryTask::WeeklyCheck, target.checked_at_ms.unwrap_or(0), WEEK_MS))
+}
+
+pub(super) fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
+    let mut targets = view
+        .backup_targets
+        .iter()
+        .filter(|_| snapshots::is_first_online_host(view, host));
+    // While all its plans are disabled, a target may still belong to the cluster that they were restored from.
+    let is_dormant = |name: &ShortName| {
+        let mut plans = view
+            .backup_plans
+            .values()
+            .filter(|plan| plan.value.target == *name)
+            .peekable();
+        plans.peek().is_some() && plans.all(|plan| plan.value.is_disabled)
+    };
+    targets.find_map(|(name, target)| {
+        let (work, _) = due_repository_task(&target.value, now_ms)?;
+        let target = name.clone();
+        (!is_target_in_use(view, name) && !is_dormant(name)).then_some(Task::Repository { target, work })
+    })
+}
