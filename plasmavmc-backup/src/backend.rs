@@ -24,7 +24,7 @@ pub struct MonitoredBackend {
     inner: Box<dyn WriteBackend>,
     store: LockStore,
     cache: Option<MetadataCache>,
-    watchdog: Arc<TargetWatchdog>,
+    pub watchdog: Arc<TargetWatchdog>,
     /// A snapshot that was not written yet: see [`Self::commit_snapshot`].
     pending_snapshot: Mutex<Option<(Id, BytesList)>>,
     _rclone: Option<Rclone>,
@@ -41,12 +41,12 @@ impl MonitoredBackend {
         let store = if url.starts_with('/') {
             LockStore::Directory(url.into())
         } else if let Some(url) = url.strip_prefix("rest:") {
-            LockStore::Rest(RestBackend::new(url)?)
+            LockStore::Rest(RestBackend::new(url, &watchdog.uploads)?)
         } else {
             let remote = RcloneRemote::parse(url).ok_or_else(|| BackupError::Address(repository.redacted_url()))?;
             let (started, url) = watchdog.track_access(|| Rclone::start(remote, &repository.credentials))?;
             rclone = Some(started);
-            LockStore::Rest(RestBackend::new(&url)?)
+            LockStore::Rest(RestBackend::new(&url, &watchdog.uploads)?)
         };
         let inner: Box<dyn WriteBackend> = match &store {
             LockStore::Directory(_) => Box::new(LocalBackend::new(url, None).map_err(from_rustic)?),
@@ -87,6 +87,15 @@ impl MonitoredBackend {
 
     fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {
         let written = self.watchdog.track_fallible_access(|| {
+            // A directory takes a whole file at once, so only the average can be limited.
+            for part in content
+                .slice()
+                .iter()
+                .filter(|_| matches!(self.store, LockStore::Directory(_)))
+            {
+                std::io::copy(&mut self.watchdog.uploads.pace(&part[..]), &mut std::io::sink())
+                    .map_err(|error| backend_error(error.to_string()))?;
+            }
             self.inner.write_bytes(kind, id, false, content)?;
             let LockStore::Directory(root) = &self.store else {
                 return Ok(());

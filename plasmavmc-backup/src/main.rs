@@ -32,6 +32,7 @@ mod lock;
 mod read;
 mod rest;
 mod serve;
+mod upload;
 mod watchdog;
 mod write;
 

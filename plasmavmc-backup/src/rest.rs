@@ -1,5 +1,6 @@
 //! A repository on a server that speaks restic's REST protocol, version 2.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -9,9 +10,10 @@ use http::{Method, Request, StatusCode, header};
 use plasmavmc_backup_protocol::BackupError;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use serde::Deserialize;
-use ureq::Agent;
+use ureq::{Agent, SendBody};
 
 use crate::error::{TARGET_TIMEOUT, backend_error};
+use crate::upload::Uploads;
 
 const V2_MEDIA_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// A server may close a connection that was idle, or restart.
@@ -23,6 +25,7 @@ pub struct RestBackend {
     /// Without the login, and with a slash at the end.
     url: String,
     login: Option<String>,
+    uploads: Arc<Uploads>,
 }
 
 #[derive(Deserialize)]
@@ -32,7 +35,7 @@ struct ListedFile {
 }
 
 impl RestBackend {
-    pub fn new(url: &str) -> Result<Self, BackupError> {
+    pub fn new(url: &str, uploads: &Arc<Uploads>) -> Result<Self, BackupError> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let (login, location) = rest
             .rsplit_once('@')
@@ -42,6 +45,7 @@ impl RestBackend {
         Ok(Self {
             agent: agent.map_err(|_| BackupError::Address(format!("rest:{url}")))?,
             url,
+            uploads: Arc::clone(uploads),
             login: login.map(|login| format!("Basic {}", BASE64_STANDARD.encode(login))),
         })
     }
@@ -65,7 +69,16 @@ impl RestBackend {
                 request = request.header(name, value);
             }
             let mut answer = match *method == Method::POST {
-                true => self.agent.run(request.body(body)?)?,
+                true => {
+                    let request = request.header(header::CONTENT_LENGTH, body.len());
+                    // Only data counts as progress. A lock is also refreshed while something else hangs.
+                    if path.starts_with(FileType::Pack.dirname()) {
+                        self.agent
+                            .run(request.body(SendBody::from_reader(&mut self.uploads.pace(body)))?)?
+                    } else {
+                        self.agent.run(request.body(body)?)?
+                    }
+                }
                 false => self.agent.run(request.body(())?)?,
             };
             let body = answer.body_mut().with_config().limit(u32::MAX.into()).read_to_vec()?;

@@ -1,5 +1,6 @@
 //! Notices a target that fails or hangs.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -7,10 +8,13 @@ use plasmavmc_backup_protocol::BackupError;
 use rustic_core::RusticResult;
 
 use crate::error::{TARGET_TIMEOUT, error_message};
+use crate::upload::Uploads;
 
 /// What has happened at the target.
 #[derive(Debug, Default)]
 pub struct TargetWatchdog {
+    /// A large file may take longer than the timeout, as long as it makes progress.
+    pub uploads: Arc<Uploads>,
     /// The start times of the accesses in progress.
     in_flight: Mutex<Vec<Instant>>,
     /// rustic skips a file that it cannot save, and goes on.
@@ -22,11 +26,9 @@ pub struct TargetWatchdog {
 impl TargetWatchdog {
     /// The error that makes it pointless to continue, if any.
     pub fn fatal_error(&self) -> Option<BackupError> {
-        let hangs = self
-            .in_flight
-            .lock()
-            .first()
-            .is_some_and(|begun| begun.elapsed() > TARGET_TIMEOUT);
+        let hangs = self.in_flight.lock().first().is_some_and(|begun| {
+            begun.elapsed() > TARGET_TIMEOUT && !self.uploads.has_progressed_within(TARGET_TIMEOUT)
+        });
         let failed = self.failed_write.lock().clone().map(BackupError::Target);
         failed.or(hangs.then_some(BackupError::Hangs(TARGET_TIMEOUT.as_secs())))
     }
@@ -71,5 +73,7 @@ mod tests {
         watch.in_flight.lock().push(long_ago);
         watch.track_access(|| ());
         assert_eq!(watch.fatal_error(), Some(BackupError::Hangs(TARGET_TIMEOUT.as_secs())));
+        std::io::copy(&mut watch.uploads.pace(&b"slow"[..]), &mut std::io::sink()).unwrap();
+        assert_eq!(watch.fatal_error(), None);
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::io::Cursor;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 
 use jiff::tz::TimeZone;
@@ -21,6 +22,7 @@ use crate::error::from_rustic;
 use crate::read::{
     BackupTree, DISK_SIZES_FILE, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, find_backup, parse_backup,
 };
+use crate::upload::Uploads;
 
 const README: &str = include_str!("README.txt");
 
@@ -104,6 +106,7 @@ pub fn write_backup(opened: OpenRepository, backend: &MonitoredBackend, new: New
         entries,
         time,
         fed: (0, 0),
+        uploads: Arc::clone(&backend.watchdog.uploads),
     };
     let feeding = std::thread::Builder::new().spawn(move || feeder.feed_from_stdin(&new.sizes, parent))?;
     let source = ChannelSource(Mutex::new(Some(taken)));
@@ -132,9 +135,19 @@ struct SnapshotFeeder {
     time: Timestamp,
     /// Files and bytes.
     fed: (u64, u64),
+    uploads: Arc<Uploads>,
 }
 
 impl SnapshotFeeder {
+    fn read_frame(&self, input: &mut dyn io::BufRead) -> io::Result<(WorkerFrame, Vec<u8>)> {
+        loop {
+            match WorkerFrame::read(input)? {
+                (WorkerFrame::UploadLimit(bytes_per_s), _) => *self.uploads.bytes_per_s.lock() = bytes_per_s,
+                other => return Ok(other),
+            }
+        }
+    }
+
     fn feed_from_stdin(
         mut self,
         sizes: &BTreeMap<String, u64>,
@@ -145,10 +158,10 @@ impl SnapshotFeeder {
             ("README".to_owned(), README.as_bytes().to_vec()),
             (DISK_SIZES_FILE.to_owned(), serde_json::to_vec(sizes)?),
         ]);
-        let mut next = WorkerFrame::read(&mut input)?;
+        let mut next = self.read_frame(&mut input)?;
         while let (WorkerFrame::File(name), data) = next {
             files.insert(name, data);
-            next = WorkerFrame::read(&mut input)?;
+            next = self.read_frame(&mut input)?;
         }
         for (name, data) in files {
             let path = format!("/{METADATA_DIR}/{name}");
@@ -165,7 +178,7 @@ impl SnapshotFeeder {
                 blocks => blocks.unwrap_or_default(),
             };
             loop {
-                next = WorkerFrame::read(&mut input)?;
+                next = self.read_frame(&mut input)?;
                 let start = if let WorkerFrame::Block(start) = next.0 {
                     start
                 } else {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{LabelKey, LabelValue, ShortName, VmId, VmName, VmSpec};
 
 /// How to open a repository in restic's format.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Repository {
     /// As restic writes it: a directory, `rest:URL`, `sftp:USER@HOST:PATH` or `s3:URL/BUCKET`.
     pub url: String,
@@ -46,11 +46,17 @@ impl fmt::Debug for Repository {
 }
 
 /// A repository that the cluster writes backups to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BackupTarget {
     pub repository: Repository,
     /// The cluster cannot delete anything there, and does not try to.
     pub is_append_only: bool,
+    /// It would survive a fire where the cluster is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_off_site: bool,
+    /// The limit for all hosts together, in Mbit/s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_mbit: Option<NonZeroU32>,
     /// A user has proved that they have a copy of the key.
     pub is_key_confirmed: bool,
     /// When a host last began to free the space of deleted backups.

@@ -337,7 +337,7 @@ step('snapshots form a tree, and a backup is made', async () => {
 
   await page.opensTab('Backups');
   await page.sees('Backups need a target');
-  const { key } = await json(`backup target add nas ${lab.directory}/nas`);
+  await cli(`backup target add nas ${lab.directory}/nas`);
   await page.presses('Back up now');
   await page.row('manual').getByText('the VM was stopped').waitFor();
   await page.begins('Browse files');
@@ -353,10 +353,11 @@ step('snapshots form a tree, and a backup is made', async () => {
   await page.sees('key not saved');
   await audit(page);
   await page.picks('Actions for target nas', 'Edit…');
-  await page.fills({ 'Existing encryption key': key });
+  await page.fills({ 'Upload limit (Mbit/s)': '15' });
   await page.field('Append-only: the cluster never deletes backups there').check();
   await page.confirms('Save');
-  assert((await json('backup target list'))[0].is_append_only);
+  const [edited] = await json('backup target list');
+ assert.deepEqual([edited.is_append_only, edited.upload_mbit], [true, 15]);
   await page.picks('Actions for target nas', 'Restore cluster settings…');
   assert(!(await page.field('Restore users even if this cluster is in use').isChecked()));
   await page.confirms('Cancel');

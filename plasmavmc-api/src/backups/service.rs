@@ -97,6 +97,13 @@ impl BackupService for Api {
         to_rpc_result(targets::add(&*self.member()?, &self.backend(&request)?, request.into_inner()).await)
     }
 
+    async fn update_backup_target(
+        &self,
+        request: Request<api::UpdateBackupTargetRequest>,
+    ) -> RpcResult<api::BackupTarget> {
+        to_rpc_result(targets::update(&*self.member()?, &self.backend(&request)?, request.into_inner()).await)
+    }
+
     async fn confirm_backup_key(&self, request: Request<ConfirmBackupKeyRequest>) -> RpcResult<api::BackupTarget> {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
         self.change_backup_settings(|view| confirm_key(view, name, key)).await?;

@@ -41,6 +41,8 @@ pub fn target_to_api(view: &ClusterView, name: &ShortName, target: &BackupTarget
         name: name.to_string(),
         url: target.repository.redacted_url(),
         is_append_only: target.is_append_only,
+        is_off_site: target.is_off_site,
+        upload_mbit: target.upload_mbit.map_or(0, NonZeroU32::get),
         is_key_confirmed: target.is_key_confirmed,
         problem: backups::target_problem(view, name, target).unwrap_or_default(),
     }
@@ -101,17 +103,16 @@ pub async fn add(
         },
         credentials: request.credentials,
     };
-    // With its key, a target may be given again, for example with another address or other credentials.
+    // A repeated request changes nothing.
     let check = |view: &ClusterView| match view.backup_targets.get(&name) {
-        Some(existing) if existing.value.repository.key != repository.key => {
-            let message =
-                format!("backup target {name} already exists: choose another name, or specify its key to update it");
+        Some(existing) if existing.value.repository != repository => {
+            let message = format!("backup target {name} already exists: choose another name, or update that target");
             Err(ApiError::from(rejection(Reason::TargetExists, message)))
         }
-        existing => Ok(existing.map(|existing| existing.revision)),
+        existing => Ok(existing.is_none()),
     };
     backend.catch_up().await?;
-    let is_new = backend.read_view(check)?.is_none();
+    let is_new = backend.read_view(check)?;
     ensure_repository(&*member.local, &repository, is_given).await?;
     if !request.force {
         check_other_hosts(member, &repository, !is_given).await?;
@@ -134,20 +135,61 @@ pub async fn add(
     let target = BackupTarget {
         repository: repository.clone(),
         is_append_only: request.is_append_only,
+        is_off_site: request.is_off_site,
+        upload_mbit: NonZeroU32::new(request.upload_mbit),
         is_key_confirmed: is_given,
         pruned_at_ms: wall_ms(),
         checked_at_ms: Some(wall_ms()),
-        problem: String::new(),
+        ..BackupTarget::default()
     };
     let store = |view: &ClusterView| {
-        let write = Transaction::new().expect(Key::BackupTarget(name.clone()), check(view)?.unwrap_or_default());
-        Ok(Some(write.put(Entry::BackupTarget(name.clone(), target.clone()))))
+        Ok(check(view)?.then(|| Transaction::new().create(Entry::BackupTarget(name.clone(), target.clone()))))
     };
     backend.change(store).await?;
     Ok(AddBackupTargetResponse {
-        target: Some(backend.read_view(|view| target_to_api(view, &name, &target))),
+        target: backend.read_view(|view| Some(target_to_api(view, &name, &view.backup_targets.get(&name)?.value))),
         key: if is_given { String::new() } else { repository.key },
     })
+}
+
+pub async fn update(
+    member: &Member,
+    backend: &Backend,
+    request: api::UpdateBackupTargetRequest,
+) -> Result<api::BackupTarget, ApiError> {
+    backend.catch_up().await?;
+    let (name, old) = backend.read_view(|view| find_target(view, &request.name))?;
+    let mut repository = old.repository.clone();
+    repository.credentials.extend(request.credentials);
+    if !request.url.is_empty() {
+        repository.url = request.url;
+    }
+    if repository != old.repository {
+        ensure_repository(&*member.local, &repository, true).await?;
+        if !request.force {
+            check_other_hosts(member, &repository, false).await?;
+        }
+    }
+    let store = |view: &ClusterView| {
+        let (_, mut target) = find_target(view, name.as_str())?;
+        if ![&old.repository, &repository].contains(&&target.repository) {
+            return Err(rejection(
+                Reason::Contended,
+                format!("backup target {name} was changed meanwhile: try again"),
+            )
+            .into());
+        }
+        target.repository = repository.clone();
+        target.is_append_only = request.is_append_only.unwrap_or(target.is_append_only);
+        target.is_off_site = request.is_off_site.unwrap_or(target.is_off_site);
+        target.upload_mbit = request.upload_mbit.map_or(target.upload_mbit, NonZeroU32::new);
+        let shown = target_to_api(view, &name, &target);
+        Ok((
+            Some(backups::edit_target(view, &name, Transaction::new(), |it| *it = target)),
+            shown,
+        ))
+    };
+    backend.change_returning(store).await
 }
 
 async fn ensure_repository(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
@@ -193,7 +235,7 @@ async fn check_other_hosts(member: &Member, repository: &Repository, was_created
     };
     let names: Vec<&str> = failed.iter().map(|(host, _)| *host).collect();
     let mut message = format!(
-        "the backup target was not added, because it cannot be opened on {}: {}",
+        "the backup target was not saved, because it cannot be opened on {}: {}",
         names.join(", "),
         first.message()
     );

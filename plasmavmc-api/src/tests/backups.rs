@@ -22,7 +22,7 @@ fn with_target() -> ClusterView {
         is_key_confirmed: true,
         pruned_at_ms: 0,
         checked_at_ms: None,
-        problem: String::new(),
+        ..BackupTarget::default()
     };
     let mut view = ClusterView::default();
     view.put(Entry::BackupTarget(samples::short_name("nas"), target), 1);

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use plasmavmc_types::{Backup, Repository, Retention, ShortName, VmId};
@@ -97,6 +98,8 @@ pub enum WorkerFrame {
     },
     /// With its content; without, it is all zeros.
     Block(u64),
+    /// In bytes per second, from now on.
+    UploadLimit(Option<NonZeroU64>),
     /// Asks for [`CHUNK_BYTES`] of a disk, at a multiple of that.
     Chunk {
         disk: String,

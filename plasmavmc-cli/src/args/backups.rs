@@ -247,17 +247,52 @@ pub struct RepositoryAccessArgs {
     /// Key file of an existing repository, or - for standard input
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub sftp: SftpArgs,
+    /// The repository is append-only, so the cluster never deletes from it. Run 'plasmavmc-backup
+    /// expire' on the backup server instead
+    #[arg(long)]
+    pub append_only: bool,
+    /// The repository would survive a fire here. 'cluster status' counts only such backups against one
+    #[arg(long)]
+    pub off_site: bool,
+    /// Upload limit for all hosts together, in Mbit/s [default: none]
+    #[arg(long, value_name = "MBIT")]
+    pub upload_limit: Option<u32>,
+    /// Add the backup target even if some hosts cannot open it. Backups of their VMs will fail
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SftpArgs {
     /// SFTP: private key that the hosts log in with; must not have a passphrase
     #[arg(long, value_name = "FILE")]
     pub ssh_key: Option<PathBuf>,
     /// SFTP: the server's public keys, in ssh-keyscan format
     #[arg(long, value_name = "FILE", requires = "ssh_key")]
     pub known_hosts: Option<PathBuf>,
-    /// The repository is append-only, so the cluster never deletes from it. Run 'plasmavmc-backup
-    /// expire' on the backup server instead
+}
+
+#[derive(Debug, Args)]
+pub struct UpdateTargetArgs {
+    /// Backup target name
+    pub name: String,
+    /// New address of the same repository. For S3, credentials in the environment replace the old ones
     #[arg(long)]
-    pub append_only: bool,
-    /// Add the backup target even if some hosts cannot open it. Backups of their VMs will fail
+    pub url: Option<String>,
+    #[command(flatten)]
+    pub sftp: SftpArgs,
+    /// Whether the repository is append-only
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub append_only: Option<bool>,
+    /// Whether the repository would survive a fire here
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub off_site: Option<bool>,
+    /// Upload limit for all hosts together, in Mbit/s; 0 removes it
+    #[arg(long, value_name = "MBIT")]
+    pub upload_limit: Option<u32>,
+    /// Change the address even if some hosts cannot open it
     #[arg(long)]
     pub force: bool,
 }
@@ -268,8 +303,6 @@ pub enum TargetCommand {
     ///
     /// For S3, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION are read from the
     /// environment. S3 and SFTP require rclone on every host.
-    ///
-    /// To change the address or the credentials of a target, add it again with --key-file.
     #[command(
         after_help = "Examples:\n  plasmavmc backup target add nas nfs:192.168.1.9:/volume1/backups\n  plasmavmc backup target add share /mnt/share/vms\n  plasmavmc backup target add vault rest:https://vms:secret@vault:8000/vms --append-only\n  plasmavmc backup target add cloud s3:https://s3.example.org/bucket\n  plasmavmc backup target add far sftp:me@far:vms --ssh-key far.key --known-hosts far.pub"
     )]
@@ -281,6 +314,11 @@ pub enum TargetCommand {
         #[command(flatten)]
         access: RepositoryAccessArgs,
     },
+    /// Change the address, the credentials or the options of a backup target
+    #[command(
+        after_help = "Examples:\n  plasmavmc backup target update far --upload-limit 15 --off-site\n  plasmavmc backup target update far --url rest:https://vms:secret@far:8000/vms"
+    )]
+    Update(UpdateTargetArgs),
     /// Confirm that you have saved a backup target's key, by entering or piping it
     #[command(after_help = "Example:\n  plasmavmc backup target confirm nas")]
     Confirm {

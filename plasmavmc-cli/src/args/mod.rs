@@ -34,7 +34,7 @@ pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backups::{
     BackupCommand, BackupSelector, ImportCommand, ImportFileArgs, ImportedVmArgs, PlanArgs, PlanCommand, ProxmoxArgs,
-    RepositoryAccessArgs, RestoreArgs, SnapshotCommand, TargetCommand,
+    RepositoryAccessArgs, RestoreArgs, SftpArgs, SnapshotCommand, TargetCommand, UpdateTargetArgs,
 };
 pub use certificate::{AcmeArgs, CertificateCommand};
 pub use cluster::{

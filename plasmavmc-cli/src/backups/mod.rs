@@ -13,13 +13,13 @@ use plasmavmc_proto::api::{
     ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
     EnableBackupPlanRequest, GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation,
     RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest,
-    VmBackup,
+    UpdateBackupTargetRequest, VmBackup,
 };
 use plasmavmc_types::Reason;
 
 use crate::args::{
-    BackupCommand, BackupSelector, BootMilestone, PlanArgs, PlanCommand, RepositoryAccessArgs, RestoreArgs,
-    TargetCommand, WaitArgs,
+    BackupCommand, BackupSelector, BootMilestone, PlanArgs, PlanCommand, RepositoryAccessArgs, RestoreArgs, SftpArgs,
+    TargetCommand, UpdateTargetArgs, WaitArgs,
 };
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure, operation_subject};
@@ -318,13 +318,11 @@ async fn restore_cluster(context: &Context, target: String, starts: bool, with_u
     Ok(())
 }
 
-async fn add_target(
-    context: &Context,
-    name: String,
-    url: String,
-    access: RepositoryAccessArgs,
-) -> Result<AddBackupTargetResponse, Failure> {
-    let read = |file: &Option<PathBuf>| file.as_deref().map(read_text).transpose();
+fn read_file(file: &Option<PathBuf>) -> Result<Option<String>, Failure> {
+    file.as_deref().map(read_text).transpose()
+}
+
+fn read_credentials(url: &str, sftp: &SftpArgs) -> Result<BTreeMap<String, String>, Failure> {
     let mut credentials = BTreeMap::new();
     if url.starts_with("s3:") {
         for (name, variable) in [
@@ -334,15 +332,41 @@ async fn add_target(
         ] {
             credentials.extend(std::env::var(variable).map(|value| (name.to_owned(), value)));
         }
-    } else if url.starts_with("sftp:") {
-        let (Some(key), Some(hosts)) = (read(&access.ssh_key)?, read(&access.known_hosts)?) else {
-            return Err(Failure::Usage(
-                "SFTP requires --ssh-key and --known-hosts; get the host keys with 'ssh-keyscan HOST'".to_owned(),
-            ));
-        };
-        credentials.extend([("ssh_key".to_owned(), key), ("known_hosts".to_owned(), hosts)]);
     }
-    let key = read(&access.key_file)?.map(|key| key.trim().to_owned());
+    for (name, file) in [("ssh_key", &sftp.ssh_key), ("known_hosts", &sftp.known_hosts)] {
+        credentials.extend(read_file(file)?.map(|text| (name.to_owned(), text)));
+    }
+    Ok(credentials)
+}
+
+async fn update_target(context: &Context, args: UpdateTargetArgs) -> Result<(), Failure> {
+    let url = args.url.unwrap_or_default();
+    let request = UpdateBackupTargetRequest {
+        name: args.name,
+        credentials: read_credentials(&url, &args.sftp)?,
+        url,
+        is_append_only: args.append_only,
+        is_off_site: args.off_site,
+        upload_mbit: args.upload_limit,
+        force: args.force,
+    };
+    let target = context.client.call_slow("update the backup target", request).await?;
+    context.print_table(&[target], targets_table)
+}
+
+async fn add_target(
+    context: &Context,
+    name: String,
+    url: String,
+    access: RepositoryAccessArgs,
+) -> Result<AddBackupTargetResponse, Failure> {
+    if url.starts_with("sftp:") && access.sftp.known_hosts.is_none() {
+        return Err(Failure::Usage(
+            "SFTP requires --ssh-key and --known-hosts; get the host keys with 'ssh-keyscan HOST'".to_owned(),
+        ));
+    }
+    let credentials = read_credentials(&url, &access.sftp)?;
+    let key = read_file(&access.key_file)?.map(|key| key.trim().to_owned());
     if key.as_deref() == Some("") {
         return Err(Failure::Usage("the key file is empty".to_owned()));
     }
@@ -352,6 +376,8 @@ async fn add_target(
         key: key.unwrap_or_default(),
         credentials,
         is_append_only: access.append_only,
+        is_off_site: access.off_site,
+        upload_mbit: access.upload_limit.unwrap_or(0),
         force: access.force,
     };
     context.client.call_slow("add the backup target", request).await
@@ -376,6 +402,7 @@ async fn run_target_command(context: &Context, command: TargetCommand) -> Result
                  plasmavmc backup plan set nightly"
             ));
         }
+        TargetCommand::Update(args) => update_target(context, args).await?,
         TargetCommand::Confirm { name } => {
             let key = password::read("Enter your saved copy of the key: ")?.trim().to_owned();
             client

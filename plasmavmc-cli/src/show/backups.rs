@@ -89,7 +89,14 @@ pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
     Table::new(targets)
         .column("NAME", |target| &target.name)
         .column("REPOSITORY", |target| &target.url)
-        .column("MODE", |target| if target.is_append_only { "append-only" } else { "" })
+        .column("MODE", |target| {
+            let modes = [
+                target.is_append_only.then(|| "append-only".to_owned()),
+                target.is_off_site.then(|| "off-site".to_owned()),
+                (target.upload_mbit > 0).then(|| format!("up to {} Mbit/s", target.upload_mbit)),
+            ];
+            Vec::from_iter(modes.into_iter().flatten()).join(", ")
+        })
         .column("KEY SAVED", |target| match target.is_key_confirmed {
             true => Cell::to_styled_cell("confirmed", CellStyle::Good),
             false => Cell::to_styled_cell("not confirmed", CellStyle::Bad),
@@ -140,6 +147,19 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
             seconds => time(seconds),
         })
         .render_or_placeholder(colours, "no backup plans; create one with 'plasmavmc backup plan set'")
+}
+
+/// What the loss of all hosts, and of the targets beside them, would cost.
+pub(super) fn fire_text(backups: BackupCoverage, now_ms: u64) -> String {
+    let loss = age(now_ms, backups.oldest_off_site_at_ms);
+    match (backups.off_site, backups.vms.saturating_sub(backups.off_site)) {
+        (0, _) => "would cost all VMs: none has a backup in a target that is marked --off-site".to_owned(),
+        (_, 0) => format!("would cost the last {loss}"),
+        (_, lost) => format!(
+            "would cost {lost} of {} VMs, and the last {loss} of the others",
+            backups.vms
+        ),
+    }
 }
 
 pub(super) fn coverage_text(backups: BackupCoverage, now_ms: u64) -> String {

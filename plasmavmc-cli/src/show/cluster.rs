@@ -49,6 +49,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     lease_lines(&mut detail, status);
     if let Some(backups) = status.backups.filter(|backups| backups.vms > 0) {
         detail.add_line("backups", super::backups::coverage_text(backups, super::now_ms()));
+        detail.add_line("a fire", super::backups::fire_text(backups, super::now_ms()));
     }
     detail
         .add_line("reported by", &status.answered_by)

@@ -6,6 +6,7 @@ pub mod schedule;
 pub mod targets;
 
 use std::cmp::Reverse;
+use std::num::NonZeroU64;
 
 use plasmavmc_types::{
     BackupFailure, BackupPlan, BackupState, BackupTarget, Code, Disk, DiskTask, HostId, LastBackup, Operation,
@@ -199,8 +200,19 @@ pub fn is_prune_running(view: &ClusterView, name: &ShortName) -> bool {
 }
 
 pub fn is_backup_running(view: &ClusterView, name: &ShortName) -> bool {
+    running_backups(view, name) > 0
+}
+
+fn running_backups(view: &ClusterView, name: &ShortName) -> u64 {
     unfinished_tasks(view)
-        .any(|task| matches!(task, Task::Disks { work: DiskTask::Backup { target, .. }, .. } if target == name))
+        .filter(|task| matches!(disk_task(task), Some(DiskTask::Backup { target, .. }) if target == name))
+        .count() as u64
+}
+
+/// The share of each running backup in the upload limit of its target.
+pub fn upload_bytes_per_s(view: &ClusterView, name: &ShortName) -> Option<NonZeroU64> {
+    let mbit = view.backup_targets.get(name)?.value.upload_mbit?;
+    NonZeroU64::new(u64::from(mbit.get()) * 125_000 / running_backups(view, name).max(1))
 }
 
 /// Whether a job reads or writes a target.
@@ -386,6 +398,9 @@ pub struct Coverage {
     pub oldest_ms: u64,
     /// The same among those that are known to boot.
     pub oldest_booted_ms: u64,
+    /// What would survive a fire.
+    pub off_site: u32,
+    pub oldest_off_site_ms: u64,
 }
 
 pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
@@ -412,7 +427,12 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
         let booted = states
             .values()
             .filter_map(|state| Some(state.booted.as_ref()?.created_at_ms));
+        let off_site = states
+            .iter()
+            .filter(|(target, _)| view.backup_targets[*target].value.is_off_site);
+        let off_site = off_site.filter_map(|(_, state)| Some(state.last.as_ref()?.created_at_ms));
         found.vms += 1;
+        count(off_site.max(), &mut found.off_site, &mut found.oldest_off_site_ms);
         count(last.max(), &mut found.backed_up, &mut found.oldest_ms);
         count(booted.max(), &mut found.boot_tested, &mut found.oldest_booted_ms);
     }

@@ -62,7 +62,7 @@ pub fn target() -> BackupTarget {
         is_key_confirmed: false,
         pruned_at_ms: TODAY_MS,
         checked_at_ms: Some(TODAY_MS),
-        problem: String::new(),
+        ..BackupTarget::default()
     }
 }
 
@@ -404,4 +404,24 @@ fn backups_leave_a_gap_for_pruning_which_grows_each_day() {
         [23, 24, 25, 49, 50].map(|hours| next(2, hours).is_some()),
         [true, false, true, false, true]
     );
+}
+
+#[test]
+fn only_backups_in_an_off_site_target_count_against_a_fire() {
+    let mut cluster = with_backups_at(TODAY_MS);
+    cluster.view.put(
+        Entry::BackupTarget(
+            name("far"),
+            BackupTarget {
+                is_off_site: true,
+                ..target()
+            },
+        ),
+        1,
+    );
+    change(&mut cluster, 1, |points| {
+        drop(points.backups.insert(name("far"), backed_up(7)))
+    });
+    let found = coverage(&cluster.view, |_| true);
+    assert_eq!((found.backed_up, found.off_site, found.oldest_off_site_ms), (2, 1, 7));
 }

@@ -56,7 +56,7 @@ pub async fn write_backup(
     }
     for (name, reader, is_incremental) in readers {
         writer.send(&WorkerFrame::Disk { name, is_incremental }, &[]).await?;
-        send_blocks(job, reader, &mut writer).await?;
+        send_blocks(job, target, reader, &mut writer).await?;
     }
     let backup = writer.finish_backup().await?;
     let volume = |(name, disk): (&String, &SealedDisk)| Some((name.clone(), disk.disk.own_volume()?));
@@ -112,12 +112,15 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: Stri
 
 async fn send_blocks(
     job: &DiskJob,
+    target: &ShortName,
     mut reader: VerifiedReader,
     writer: &mut BackupWorker,
 ) -> Result<(), OperationError> {
     let mut pacer = Pacer::new(&job.disks);
     while let Some((start, block)) = reader.next_block().await? {
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
+        let limit = job.with_view(|view| backups::upload_bytes_per_s(view, target));
+        writer.send(&WorkerFrame::UploadLimit(limit), &[]).await?;
         writer.send(&WorkerFrame::Block(start), data).await?;
         job.add_progress(block.len());
         pacer.pace().await;

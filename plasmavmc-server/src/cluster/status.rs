@@ -145,6 +145,8 @@ fn add_protection_status(
         backed_up: coverage.backed_up,
         restore_tested: coverage.boot_tested,
         oldest_at_ms: coverage.oldest_ms,
+        off_site: coverage.off_site,
+        oldest_off_site_at_ms: coverage.oldest_off_site_ms,
         oldest_booted_at_ms: coverage.oldest_booted_ms,
         overdue: saturating_u32(overdue.filter(|vm| scope.can_see_vm(view, *vm)).count()),
     });

@@ -96,7 +96,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.BackupService", "BrowseBackup") => ADMIN,
         // These three create VMs, with any host files that the backup references.
         ("plasmavmc.BackupService", "TestBackup" | "RestoreBackup" | "RestoreSettings") => ADMIN,
-        ("plasmavmc.BackupService", "AddBackupTarget" | "ConfirmBackupKey") => ADMIN,
+        ("plasmavmc.BackupService", "AddBackupTarget" | "UpdateBackupTarget" | "ConfirmBackupKey") => ADMIN,
         ("plasmavmc.BackupService", "RemoveBackupTarget" | "CheckBackupTarget" | "EnableBackupPlan") => ADMIN,
         ("plasmavmc.BackupService", "SetBackupPlan" | "DeleteBackupPlan" | "DeleteBackup") => ADMIN,
         ("plasmavmc.TransferService", "ExportVm") => OPERATOR,

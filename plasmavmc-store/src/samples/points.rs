@@ -80,6 +80,7 @@ pub fn backup_target() -> BackupTarget {
         pruned_at_ms: 1,
         checked_at_ms: None,
         problem: "p".to_owned(),
+        ..BackupTarget::default()
     }
 }
 

@@ -68,7 +68,7 @@ export async function backUpNow() {
     );
 }
 
-/** With its key, an existing target gets another location or other credentials. */
+/** Also edits an existing target. */
 export function NewTarget({ target }: { target?: BackupTarget }) {
   const form = useForm({
     name: target?.name ?? '',
@@ -82,14 +82,16 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
     ssh_key: '',
     known_hosts: '',
     appendOnly: target?.isAppendOnly ? 'yes' : '',
+    offSite: target?.isOffSite ? 'yes' : '',
+    upload_mbit: `${target?.uploadMbit || ''}`,
     force: '',
   });
   const kind = form.values.kind as keyof typeof KINDS;
-  async function send({ name, url, key, appendOnly, force, ...values }: typeof form.values) {
+  async function send({ name, url, key, appendOnly, force, offSite, upload_mbit, ...values }: typeof form.values) {
     Mistakes.check({
       name: wrongName(name),
-      url: !url.trim() && 'Enter where the backups are stored.',
-      key: !!target && !key.trim() && 'Paste the key from where you have saved it.',
+      url: !target && !url.trim() && 'Enter where the backups are stored.',
+      upload_mbit: wrongNumber(upload_mbit, 1_000_000),
     });
     const needed =
       { 's3:': ['access_key_id', 'secret_access_key', 'region'], 'sftp:': ['ssh_key', 'known_hosts'] }[
@@ -99,14 +101,12 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
       Object.entries(values).filter(([name, value]) => needed.includes(name) && value),
     );
     const address = url.trim().startsWith(kind) ? url.trim() : kind + url.trim();
-    const added = await api.backups.addBackupTarget({
-      name,
-      url: address,
-      key: key.trim(),
+    const request = { name, url: url.trim() && address,
       credentials,
       isAppendOnly: !!appendOnly,
-      force: !!force,
-    });
+      force: !!force, isOffSite: !!offSite, uploadMbit: Number(upload_mbit) };
+    if (target) return void (await api.backups.updateBackupTarget(request));
+    const added = await api.backups.addBackupTarget({ ...request, key: key.trim() });
     if (added.key) open(<ConfirmKey name={name} shownKey={added.key} />);
   }
   return (
@@ -118,7 +118,7 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
     >
       <p>
         {target
-          ? 'Move the existing backups to the new location first. Enter the credentials and the key again.'
+          ? 'An empty location and empty credentials stay as they are. Move the existing backups before you change the location.'
           : 'A target is where backups are stored. They are encrypted and deduplicated. Next, you save its key, and choose a schedule.'}
       </p>
       {!target && <Field label="Name" hint="Such as nas." {...form.field('name')} />}
@@ -144,14 +144,16 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
           {...form.field('known_hosts')}
         />
       )}
+      <Check label="Off-site: it would survive a fire here" {...form.field('offSite')} />
       <details open={!!target || undefined}>
         <summary>Advanced</summary>
-        <Field
+        {!target && (<Field
           label="Existing encryption key"
           secret="new-password"
           hint="Only if this location already holds backups."
           {...form.field('key')}
-        />
+        />)}
+<Field label="Upload limit (Mbit/s)" hint="For all hosts together. Empty: none." {...form.field('upload_mbit')} />
         <Check label="Append-only: the cluster never deletes backups there" {...form.field('appendOnly')} />
         <Check
           label="Use it even if some hosts cannot open it"

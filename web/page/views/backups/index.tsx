@@ -71,10 +71,11 @@ function Targets({ targets }: { targets: BackupTarget[] }) {
         keyOf={({ name }) => name}
         columns={{
           Name: ({ name }) => name,
-          Location: ({ url, isAppendOnly }) => (
+          Location: ({ url, isAppendOnly, isOffSite }) => (
             <span class="breaks">
               {url}
               {isAppendOnly && ' (append-only)'}
+{isOffSite && ' (off-site)'}
             </span>
           ),
           Status: (target) => <TargetState target={target} />,

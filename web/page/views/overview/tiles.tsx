@@ -114,14 +114,17 @@ function backups({ backups }: ClusterStatus): Summary {
   if (!all) return { good, all, tone: 'off', text: 'No VM has disks yet' };
   if (!good) return { good, all, tone: 'warn', text: 'No backups yet', remedy: setUp };
   const remedy: Summary['remedy'] = isOperator.value && ['Back up now', () => attempt('start the backups', backUpNow)];
-  if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed`, remedy };
+  const { offSite = 0, oldestOffSiteAtMs = 0n } = backups ?? {};
+  const span = (atMs: bigint) => age(now.value, atMs).replace(/^1 /, '');
+  const fire = offSite < all ? `${count(all - offSite, 'VM')} without an off-site backup` : `the last ${span(oldestOffSiteAtMs)}`;
+  if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed. A fire would cost ${fire}`, remedy };
   if (good < all) return { good, all, tone: 'warn', text: `${count(all - good, 'VM')} without a backup`, remedy };
   const tested = restoreTested ? `; ${restoreTested} restore-tested` : '';
   return {
     good,
     all,
     tone: 'good',
-    text: `Each VM within the last ${age(now.value, oldestAtMs).replace(/^1 /, '')}${tested}`,
+    text: `Each VM within the last ${span(oldestAtMs)}${tested}. A fire would cost ${fire}`,
   };
 }
 

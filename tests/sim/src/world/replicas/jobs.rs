@@ -161,7 +161,7 @@ impl World {
             is_key_confirmed: true,
             pruned_at_ms: now_ms,
             checked_at_ms: None,
-            problem: String::new(),
+            ..BackupTarget::default()
         };
         let write = write.ok()?;
         Some(match view.backup_targets.is_empty() {
