@@ -249,7 +249,7 @@ pub struct BackupState {
     pub planned_at_ms: BTreeMap<ShortName, u64>,
     /// Set if a backup has failed since the last success.
     pub failure: Option<BackupFailure>,
-    /// The newest backup that is known to boot.
+    /// The newest backup that has passed a restore test.
     pub booted: Option<BootTestedBackup>,
     /// Set if a test has failed since the last successful one.
     pub test_failure: Option<BackupFailure>,
@@ -271,6 +271,9 @@ pub struct BootTestedBackup {
     pub id: String,
     pub created_at_ms: u64,
     pub tested_at_ms: u64,
+    /// Its guest has no agent, so nothing has shown that its system boots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_only_started: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::backups::boot_test::{self, Evidence};
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::backups::targets::find_target;
@@ -20,6 +22,7 @@ use plasmavmc_types::{
     BackupManifest, DesiredPower, DiskTask, Reason, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordFields,
     VmSpec,
 };
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{format_mib, jobs, settings};
@@ -42,6 +45,18 @@ pub async fn read_manifest(
     let mut saved = host.describe_backup(&target.repository, id.to_owned()).await?;
     saved.backup.vm = backend.read_view(|view| restored::current_vm_id(view, saved.backup.vm));
     Ok((name, saved))
+}
+
+/// Waits for what a temporary VM shows about its backup.
+pub async fn await_boot(backend: &Backend, copy: VmId, has_seen_agent: bool) -> Result<Evidence, ApiError> {
+    let begun = Instant::now();
+    let outcome = |view: &ClusterView| boot_test::outcome(view, copy, has_seen_agent, begun.elapsed().as_secs() * 1000);
+    loop {
+        // The time alone can decide it, too.
+        if let Ok(outcome) = timeout(Duration::from_secs(1), backend.wait_for(outcome)).await {
+            return outcome?.map_err(|why| Reason::NotBooted.error(why).into());
+        }
+    }
 }
 
 /// A VM that is about to be created, switched off.

@@ -65,6 +65,7 @@ fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Pro
             target: target.to_string(),
             plan: plan.unwrap_or_default(),
             last_at_ms: state.last.map_or(0, |last| last.created_at_ms),
+            has_only_started: state.booted.as_ref().is_some_and(|booted| booted.has_only_started),
             booted_at_ms: state.booted.map_or(0, |booted| booted.created_at_ms),
             problem: lasting
                 .or(state.failure.map(|failure| failure.text))

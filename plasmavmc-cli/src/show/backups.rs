@@ -80,7 +80,13 @@ pub fn backup_states_table(states: &[BackupState], colours: bool, now_ms: u64) -
         .column("TARGET", |state| &state.target)
         .column("PLAN", |state| &state.plan)
         .column("LAST BACKUP", |state| ago(state.last_at_ms))
-        .column("RESTORE-TESTED", |state| ago(state.booted_at_ms))
+        .column("RESTORE-TESTED", |state| {
+            if state.has_only_started {
+                format!("{} old, boot not checked", age(now_ms, state.booted_at_ms)).into()
+            } else {
+                ago(state.booted_at_ms)
+            }
+        })
         .column("PROBLEM", |state| Cell::to_styled_cell(&state.problem, CellStyle::Bad))
         .render_or_placeholder(colours, "no VM has disks")
 }

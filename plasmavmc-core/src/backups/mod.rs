@@ -1,5 +1,6 @@
 //! The backups of VMs, and what is wrong with them.
 
+pub mod boot_test;
 pub mod live_restore;
 pub mod restored;
 pub mod schedule;
@@ -426,7 +427,7 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
             .filter_map(|state| Some(state.last.as_ref()?.created_at_ms));
         let booted = states
             .values()
-            .filter_map(|state| Some(state.booted.as_ref()?.created_at_ms));
+            .filter_map(|state| Some(state.booted.as_ref().filter(|it| !it.has_only_started)?.created_at_ms));
         let off_site = states
             .iter()
             .filter(|(target, _)| view.backup_targets[*target].value.is_off_site);

@@ -100,6 +100,7 @@ fn the_first_backup_is_tested_at_once_and_later_ones_in_their_time() {
         id: "older".to_owned(),
         created_at_ms: 1,
         tested_at_ms: TODAY_MS,
+        has_only_started: false,
     });
     assert_eq!([6, 7].map(|days| is_due(&state, days)), [false, true]);
     state.test_failure = failed(TODAY_MS);

@@ -4,11 +4,11 @@
 //! has asked for a live restore.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use plasmavmc_api::ApiError;
-use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit};
-use plasmavmc_api::backups::{settings, targets};
+use plasmavmc_api::backups::restore::{VmRestore, await_boot, check_disks_fit};
+use plasmavmc_api::backups::targets;
+use plasmavmc_core::backups::boot_test::{self, Evidence};
 use plasmavmc_core::backups::restored::{self, ReplacedVm};
 use plasmavmc_core::backups::{edit_backup_state, is_temporary_vm, last_backup};
 use plasmavmc_core::operations::action::VmAction;
@@ -21,16 +21,13 @@ use plasmavmc_disks::firmware::parts_of;
 use plasmavmc_disks::layers::DisksError;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, DiskTask, FirmwarePart, LiveRestore,
-    ObservedState, OperationError, OperationKind, Reason, ShortName, VmId, VmName, VmRecord, VmSpec,
+    BackupManifest, BackupState, BootTestedBackup, Disk, DiskTask, FirmwarePart, LiveRestore, OperationError,
+    OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
 };
-use tokio::time::timeout;
 
 use super::replace::replace_disks;
 use super::{DiskJob, begin_lifecycle_operation, begin_vm_action, with_notes};
 
-/// A guest without a network waits several minutes for one, and may check its file systems.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const COPY_NOTE: &str = "its disks are copied in the background, and it needs the backup target until then";
 
 /// A target, the id of a backup, and whether the restore is live.
@@ -193,49 +190,23 @@ pub async fn restore_as_new_vm(
 /// The VM of the test is deleted once the job has ended, however it ends.
 pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, OperationError> {
     let backend = job.backend();
-    let failed = |why: String| Reason::NotBooted.error(why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
     // After a disaster, nobody has the cache.
     let (source, saved) = open_backup(job, (target, &last.id, true), None).await?;
-    if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {
-        return Err(failed(
-            "the VM has no guest agent, which is required to verify that it boots".to_owned(),
-        ));
-    }
     let copy = VmId::from_uuid(job.id.as_uuid());
     let name = VmName::new(format!("backup-test-{:.8}", snapshots::tag(job.id))).map_err(ApiError::from)?;
     let work = DiskTask::Test { target: target.clone() };
     create_vm_from_backup(job, (source, &saved), (copy, &name), &work).await?;
     job.report_step(format!("booting the backup as VM {name} without a network"), 0);
-    let outcome = |view: &ClusterView| {
-        let Some(known) = view.vms.get(&copy) else {
-            return Some(Err(failed(format!("VM {name} was deleted"))));
-        };
-        if let Some(why) = known.live_restore().and_then(|restore| restore.problem.clone()) {
-            return Some(Err(failed(why)));
-        }
-        let (spec, status) = (known.record.as_ref()?.value.spec(), &known.status.as_ref()?.value);
-        match (&status.state, &spec.ready_when) {
-            (ObservedState::Failed { reason }, _) => Some(Err(failed(reason.clone()))),
-            (_, Some(_)) => status.ready_since_ms.map(|_| Ok("the readiness check passed")),
-            (_, None) => (status.agent == AgentHealth::Responding).then_some(Ok("the guest agent responded")),
-        }
-    };
-    let late = || {
-        failed(format!(
-            "timed out after {} s waiting for the guest agent or the readiness check",
-            BOOT_TIMEOUT.as_secs()
-        ))
-    };
-    let how = timeout(BOOT_TIMEOUT, backend.wait_for(outcome))
-        .await
-        .map_err(|_| late())???;
+    let has_seen_agent = job.with_view(|view| boot_test::has_seen_agent(view, &saved.backup));
+    let evidence = await_boot(backend, copy, has_seen_agent).await?;
     let booted = BootTestedBackup {
         id: last.id.clone(),
         created_at_ms: last.created_at_ms,
         tested_at_ms: wall_ms(),
+        has_only_started: evidence == Evidence::OnlyStarted,
     };
     let note = |state: &mut BackupState| (state.booted, state.test_failure) = (Some(booted.clone()), None);
     job.commit(|view| Ok(edit_backup_state(view, vm, target, note))).await?;
-    Ok(format!("backup {:.8} boots: {how}", last.id))
+    Ok(format!("backup {:.8} {}", last.id, evidence.description()))
 }

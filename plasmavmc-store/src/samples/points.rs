@@ -40,6 +40,7 @@ pub fn restore_points() -> RestorePoints {
             id,
             created_at_ms,
             tested_at_ms: 4,
+            has_only_started: false,
         }),
         test_failure: None,
         planned_at_ms: [].into(),

@@ -27,6 +27,10 @@ export const Age = ({ atMs }: { atMs?: bigint }) =>
     <State of={['never', 'warn']} />
   );
 
+export const Tested = ({ bootedAtMs, hasOnlyStarted }: BackupState) => (
+  <><Age atMs={bootedAtMs} />{hasOnlyStarted && ' (it starts; without a guest agent, its boot was not checked)'}</>
+);
+
 function TargetState({ target: { name, problem, isKeyConfirmed } }: { target: BackupTarget }) {
   const failure = problem && <div class="problem">{sentence(problem)}</div>;
   if (isKeyConfirmed) return failure || <State of={['ready', 'good']} />;
@@ -188,8 +192,7 @@ function States({ fallback, plans = [] }: { fallback?: string; plans?: BackupPla
               <Age atMs={lastAtMs} /> {problem && <div class="problem">{sentence(problem)}</div>}
             </>
           ),
-          'Restore-tested': ({ bootedAtMs, plan }) =>
-            bootedAtMs ? <Age atMs={bootedAtMs} /> : <span class="muted">{isTested(plan) ? 'not yet' : 'never'}</span>,
+          'Restore-tested': (state) => state.bootedAtMs ? <Tested {...state} /> : <span class="muted">{isTested(state.plan) ? 'not yet' : 'never'}</span>,
           Plan: ({ plan }) => plan || <span class="muted">none</span>,
           Target: ({ target }) => target,
           Actions:

@@ -9,7 +9,7 @@ import { Waiting, useLoaded } from '../../parts/load';
 import { Button, Facts, Section } from '../../parts/show';
 import { isAdmin, isOperator, me } from '../../session';
 import { sentence } from '../../words';
-import { Age, NoTarget } from '../backups';
+import { Age, NoTarget, Tested } from '../backups';
 import { BackupList } from '../backups/list';
 
 async function load(id: string) {
@@ -40,7 +40,7 @@ function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupS
   const request = { id: vm.id, target };
   const facts = {
     'Last backup': <Age atMs={state?.lastAtMs} />,
-    'Restore-tested': state?.bootedAtMs ? <Age atMs={state.bootedAtMs} /> : 'never',
+    'Restore-tested': state?.bootedAtMs ? <Tested {...state} /> : 'never',
     Plan: <a href="#/backups">{state?.plan || 'none, so it is not backed up automatically'}</a>,
     Problem: state?.problem && <span class="problem">{sentence(state.problem)}</span>,
   };
