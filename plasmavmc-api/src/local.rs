@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_proto::api;
-use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmDefaults, VmId};
+use plasmavmc_types::{BackupManifest, Claim, Inventory, PoolName, Repository, Role, VmDefaults, VmId};
 use tonic::Streaming;
 
 use crate::images::ExpectedImage;
@@ -37,9 +37,10 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
         file: Streaming<api::ImportImageRequest>,
     ) -> Result<api::Operation, ApiError>;
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError>;
+    async fn open_repository(&self, repository: &Repository) -> Result<(), ApiError>;
     /// Removes a repository that was just created, and is still empty.
     async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError>;
-    async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError>;
+    async fn list_backups(&self, repository: &Repository) -> Result<Inventory, ApiError>;
     /// All of a backup except the content of its disks.
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError>;
     async fn browse_backup(
@@ -47,5 +48,8 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
         repository: &Repository,
         request: api::BrowseBackupRequest,
     ) -> Result<BackupFileStream, ApiError>;
+    /// Fails if another cluster has claimed one of the VMs meanwhile.
+    async fn write_claims(&self, repository: &Repository, claims: Vec<Claim>) -> Result<(), ApiError>;
+    async fn verify_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError>;
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError>;
 }

@@ -143,9 +143,12 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
         if operation.value.vm().is_none() && !backend.scope.can_list_operation(view, &operation.value) {
             return Err(Rejection::needs_all_vm_access("cancel other users' operations").into());
         }
-        let affects_hosts = operation.value.workflow().is_some_and(|it| it.kind.affects_hosts());
-        if affects_hosts && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
-            return Err(Rejection::needs_admin("cancel an upgrade, reboot or shutdown of hosts".to_owned()).into());
+        let needs_admin = operation
+            .value
+            .workflow()
+            .is_some_and(|it| it.kind.affects_hosts() || it.kind.is_between_sites());
+        if needs_admin && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
+            return Err(Rejection::needs_admin("cancel an operation on hosts, or between clusters".to_owned()).into());
         }
         let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))

@@ -1,6 +1,6 @@
 //! The storage backend of a repository. Every access to it is monitored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -27,6 +27,8 @@ pub struct MonitoredBackend {
     pub watchdog: Arc<TargetWatchdog>,
     /// A snapshot that was not written yet: see [`Self::commit_snapshot`].
     pending_snapshot: Mutex<Option<(Id, BytesList)>>,
+    /// Files that are left out of lists.
+    pub hidden: Mutex<BTreeSet<Id>>,
     _rclone: Option<Rclone>,
 }
 
@@ -58,6 +60,7 @@ impl MonitoredBackend {
             cache,
             watchdog,
             pending_snapshot: Mutex::default(),
+            hidden: Mutex::default(),
             _rclone: rclone,
         })
     }
@@ -71,6 +74,17 @@ impl MonitoredBackend {
 
     pub fn lock_store(&self) -> LockStore {
         self.store.clone()
+    }
+
+    /// The time of the file of a snapshot. `None`: the target does not tell.
+    pub fn received_at_ms(&self, snapshot: &str) -> std::io::Result<Option<u64>> {
+        let LockStore::Directory(root) = &self.store else {
+            return Ok(None);
+        };
+        let file = root.join(FileType::Snapshot.dirname()).join(snapshot);
+        let time = self.watchdog.track_access(|| file.metadata()?.modified())?;
+        let since = time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        Ok(Some(u64::try_from(since.as_millis()).unwrap_or(u64::MAX)))
     }
 
     /// Writes the snapshot that rustic has made. Only then does the backup exist.
@@ -119,17 +133,19 @@ impl ReadBackend for MonitoredBackend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let listed = self
+        let mut listed = self
             .watchdog
             .track_fallible_access(|| self.inner.list_with_size(kind))?;
-        if let Some(cache) = self.cache_for(kind) {
+        if let Some(cache) = self.cache.as_ref().filter(|_| kind != FileType::Config) {
             cache.retain(kind, &listed);
         }
+        listed.retain(|(id, _)| !self.hidden.lock().contains(id));
         Ok(listed)
     }
 
     fn list(&self, kind: FileType) -> RusticResult<Vec<Id>> {
-        if self.cache_for(kind).is_some() {
+        // A backup lists the packs, so that it does not build on directories which only the cache still has.
+        if kind != FileType::Config {
             return Ok(self.list_with_size(kind)?.into_iter().map(|(id, _)| id).collect());
         }
         self.watchdog.track_fallible_access(|| self.inner.list(kind))

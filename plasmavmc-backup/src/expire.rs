@@ -14,6 +14,7 @@ use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use rustic_core::{CheckOptions, FileType};
 
 use crate::error::from_rustic;
+use crate::owners::parse_claims;
 use crate::read::{OpenRepository, parse_backup};
 use crate::serve::{check_repository, expired_backups, open_repository, prune_repository};
 
@@ -47,7 +48,7 @@ impl RecentBackups {
 pub fn run(repository: &Repository, keep: Retention, recent: RecentBackups) -> Result<usize, BackupError> {
     let watch = Arc::default();
     let deleted = open_repository(repository, None, &watch, false).and_then(|(opened, locks, _)| {
-        locks.with_shared_lock(&watch, || {
+        locks.for_pruning().with_shared_lock(&watch, || {
             delete_expired(&opened, Path::new(&repository.url), keep, recent)
         })
     });
@@ -61,6 +62,13 @@ fn delete_expired(
     recent: RecentBackups,
 ) -> Result<usize, BackupError> {
     let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+    // A VM that was taken over may still be reading its backup.
+    let claims = snapshots.iter().flat_map(|it| parse_claims(it).into_iter().flatten());
+    let since_ms = Timestamp::now().as_millisecond() - i64::from(recent.hourly_days) * 86_400_000;
+    let claimed: BTreeSet<String> = claims
+        .filter(|it| it.at_ms.cast_signed() > since_ms)
+        .filter_map(|it| it.backup)
+        .collect();
     snapshots.retain(|snapshot| parse_backup(snapshot).is_some_and(|backup| !backup.plan.is_empty()));
     for snapshot in &mut snapshots {
         snapshot.time = received_at(directory, snapshot)?.to_zoned(TimeZone::system());
@@ -69,7 +77,9 @@ fn delete_expired(
     let old = expired_backups(snapshots, keep)?
         .into_iter()
         .map(|snapshot| snapshot.id);
-    let old: Vec<_> = old.filter(|id| !kept.contains(id)).collect();
+    let old: Vec<_> = old
+        .filter(|id| !kept.contains(id) && !claimed.contains(id.to_hex().as_str()))
+        .collect();
     // A forged index could say that a worthless file has the data of a real one, which would then be pruned.
     check_repository(opened, CheckOptions::default().read_data(true))?;
     opened.delete_snapshots(&old).map_err(from_rustic)?;

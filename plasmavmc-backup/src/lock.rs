@@ -15,6 +15,7 @@ use jiff::{SignedDuration, Timestamp};
 use plasmavmc_backup_protocol::BackupError;
 use rustic_core::Id;
 use rustic_core::repofile::MasterKey;
+use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::content_id;
@@ -40,6 +41,21 @@ struct ResticLock {
     hostname: String,
     username: String,
     pid: u32,
+    /// Our own addition. Pruning tolerates backups, but not the pruning of another cluster.
+    #[serde(default)]
+    prunes: bool,
+}
+
+impl ResticLock {
+    fn is_of_dead_process(&self) -> io::Result<bool> {
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        Ok(self.hostname == hostname()?
+            && pid.is_some_and(|pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH)))
+    }
+}
+
+fn hostname() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned())
 }
 
 /// Where the locks of a repository are.
@@ -113,13 +129,22 @@ impl LockStore {
 pub struct RepositoryLocks {
     store: LockStore,
     cipher: Cipher,
+    prunes: bool,
 }
 
 impl RepositoryLocks {
     pub fn new(store: LockStore, key: &MasterKey) -> Self {
         let key = [&key.encrypt[..], &key.mac.k, &key.mac.r].concat();
         let cipher = Cipher::new(Key::from_slice(&key));
-        Self { store, cipher }
+        Self {
+            store,
+            cipher,
+            prunes: false,
+        }
+    }
+
+    pub fn for_pruning(self) -> Self {
+        Self { prunes: true, ..self }
     }
 
     /// Does work under a shared lock. Fails while restic has an exclusive one.
@@ -130,6 +155,7 @@ impl RepositoryLocks {
     ) -> Result<T, BackupError> {
         let unlockable = |error: io::Error| BackupError::Target(format!("cannot lock the repository: {error}"));
         let mut held = watch.track_access(|| self.create()).map_err(unlockable)?;
+        let own = held.clone();
         let (working, ended) = sync_channel::<()>(0);
         std::thread::scope(|scope| {
             scope.spawn(move || {
@@ -142,8 +168,13 @@ impl RepositoryLocks {
                 watch.track_access(|| self.store.remove(&held));
             });
             // Whoever locks at the same time sees our lock, or we see theirs.
-            let done = match watch.track_access(|| self.find_exclusive()).map_err(unlockable) {
+            let done = match watch.track_access(|| self.find_exclusive(own)).map_err(unlockable) {
                 Ok(None) => work(),
+                Ok(Some(ResticLock {
+                    prunes: true, hostname, ..
+                })) => Err(BackupError::Target(format!(
+                    "the repository is being pruned by {hostname:?}: try again later"
+                ))),
                 Ok(Some(ResticLock { username, hostname, .. })) => Err(BackupError::Target(format!(
                     "the repository is locked by restic (user {username:?} on {hostname:?}). If \
                      that process has exited, run 'restic unlock'"
@@ -159,9 +190,10 @@ impl RepositoryLocks {
         let lock = ResticLock {
             time: Timestamp::now().to_string(),
             exclusive: false,
-            hostname: fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned(),
+            hostname: hostname()?,
             username: LOCK_USERNAME.to_owned(),
             pid: std::process::id(),
+            prunes: self.prunes,
         };
         let nonce: [u8; NONCE_BYTES] = rand::random();
         let plain = serde_json::to_vec(&lock)?;
@@ -199,8 +231,8 @@ impl RepositoryLocks {
     }
 
     /// Also removes the stale locks of workers that were killed.
-    fn find_exclusive(&self) -> io::Result<Option<ResticLock>> {
-        let mut seen = BTreeSet::new();
+    fn find_exclusive(&self, own: String) -> io::Result<Option<ResticLock>> {
+        let mut seen = BTreeSet::from([own]);
         for _ in 0..MAX_LISTINGS {
             // An owner that refreshes its lock replaces it with one that this list may lack.
             let mut is_complete = true;
@@ -215,7 +247,7 @@ impl RepositoryLocks {
                     .is_ok_and(|time| Timestamp::now().duration_since(time) > STALE_AFTER);
                 if is_stale && lock.username == LOCK_USERNAME {
                     self.store.remove(&id);
-                } else if !is_stale && lock.exclusive {
+                } else if !is_stale && (lock.exclusive || lock.prunes && self.prunes && !lock.is_of_dead_process()?) {
                     return Ok(Some(lock));
                 }
             }
@@ -246,6 +278,21 @@ mod tests {
             (outcome, _) => panic!("{outcome:?}, expected {refusal:?}"),
         }
         assert_eq!(fs::read_dir(directory).unwrap().count(), 1, "its own lock is left");
+    }
+
+    #[test]
+    fn pruning_excludes_only_other_pruning() {
+        let (root, key, watch) = (
+            tempfile::tempdir().unwrap(),
+            MasterKey::default(),
+            TargetWatchdog::default(),
+        );
+        let locks = || RepositoryLocks::new(LockStore::Directory(root.path().to_owned()), &key);
+        let others = || Ok([locks(), locks().for_pruning()].map(|it| it.with_shared_lock(&watch, || Ok(())).is_ok()));
+        assert_eq!(
+            locks().for_pruning().with_shared_lock(&watch, others),
+            Ok([true, false])
+        );
     }
 
     #[test]

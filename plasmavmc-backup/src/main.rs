@@ -25,10 +25,12 @@
 mod backend;
 mod browse;
 mod cache;
+mod claim;
 mod confine;
 mod error;
 mod expire;
 mod lock;
+mod owners;
 mod read;
 mod rest;
 mod serve;

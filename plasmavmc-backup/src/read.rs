@@ -1,12 +1,18 @@
 //! Reads backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use plasmavmc_backup_protocol::BLOCK_BYTES;
 use plasmavmc_backup_protocol::{Backup, BackupError, CHUNK_BYTES, WorkerFrame};
-use rustic_core::repofile::{Node, SnapshotFile};
-use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository, TreeId};
+use plasmavmc_types::Author;
+use rustic_core::repofile::{IndexFile, Node, RepoFile, SnapshotFile};
+use rustic_core::{
+    Credentials, Id, IndexedFullStatus, Open, OpenStatus, ReadBackend, Repository, RepositoryBackends,
+    RepositoryOptions, TreeId,
+};
 
+use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
 
 pub const METADATA_DIR: &str = "about";
@@ -16,6 +22,44 @@ pub const DISK_SIZES_FILE: &str = "disks.json";
 
 pub type OpenRepository = Repository<OpenStatus>;
 pub type IndexedRepository = Repository<IndexedFullStatus>;
+
+pub fn connect(backend: &Arc<MonitoredBackend>) -> Result<Repository<()>, BackupError> {
+    let backends = RepositoryBackends::new(backend.clone(), None);
+    Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(from_rustic)
+}
+
+/// Reads the files of one kind, and returns those that cannot be decoded. Some servers list a file while it is being
+/// uploaded, also if its sender has just burnt down, and that must not hide the others. An error of the target fails it.
+pub fn read_each<F: RepoFile, S: Open>(
+    opened: &Repository<S>,
+    backend: &MonitoredBackend,
+    mut found: impl FnMut(F::Id, F),
+) -> Result<BTreeSet<Id>, BackupError> {
+    let list = || backend.list(F::TYPE).map_err(from_rustic);
+    let mut unreadable = BTreeSet::new();
+    for id in list()? {
+        backend.watchdog.take_last_error();
+        match (opened.get_file::<F>(&id.into()), backend.watchdog.take_last_error()) {
+            (Ok(file), _) => found(id.into(), file),
+            (Err(_), None) => drop(unreadable.insert(id)),
+            (Err(_), Some(error)) if list()?.contains(&id) => return Err(BackupError::Target(error)),
+            (Err(_), Some(_)) => {}
+        }
+    }
+    Ok(unreadable)
+}
+
+/// Data that only an unreadable index file lists counts as missing: a backup stores it again, and a read fails. Checks
+/// and pruning must not use this.
+pub fn load_index(opened: OpenRepository, backend: &Arc<MonitoredBackend>) -> Result<IndexedRepository, BackupError> {
+    let key = Credentials::Masterkey(opened.key());
+    opened.to_indexed().or_else(|_| {
+        let opened = connect(backend)?.open(&key).map_err(from_rustic)?;
+        let unreadable = read_each(&opened, backend, |_, _: IndexFile| ())?;
+        backend.hidden.lock().extend(unreadable);
+        opened.to_indexed().map_err(from_rustic)
+    })
+}
 
 /// `None`: the snapshot is somebody else's.
 pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
@@ -30,6 +74,14 @@ pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
         id: snapshot.id.to_hex().to_string(),
         vm: tag("vm")?.parse().ok()?,
         name: snapshot.hostname.clone(),
+        author: tag("cluster").and_then(|id| {
+            Some(Author {
+                cluster: id.parse().ok()?,
+                host: tag("host")?.to_owned(),
+            })
+        }),
+        claim: tag("claim").and_then(|id| id.parse().ok()),
+        received_at_ms: None,
         plan: tag("plan").unwrap_or_default().to_owned(),
         consistency: tag("consistency").unwrap_or_default().to_owned(),
         created_at_ms: snapshot.time.timestamp().as_millisecond().try_into().ok()?,
@@ -97,7 +149,7 @@ impl<'a> BackupTree<'a> {
         directory.subtree.map_or(Ok(Vec::new()), |tree| self.nodes(&tree))
     }
 
-    fn read_file(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
+    pub fn read_file(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
         let mut content = Vec::new();
         self.repository.dump(file, &mut content).map_err(from_rustic)?;
         match content.len() as u64 == file.meta.size {
@@ -175,7 +227,7 @@ pub fn serve_backup(repository: &IndexedRepository, id: &str) -> Result<(), Back
     let (snapshot, backup) = find_backup(repository, id)?;
     let files = BackupTree { repository, snapshot };
     let sizes = files.disk_sizes()?;
-    WorkerFrame::Backups(vec![backup]).send(&[])?;
+    WorkerFrame::Saved(backup).send(&[])?;
     WorkerFrame::Sizes(sizes).send(&[])?;
     for file in files.list_dir(&[METADATA_DIR])? {
         WorkerFrame::File(file.name.clone()).send(&files.read_file(&file)?)?;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use jiff::Zoned;
+use jiff::{Timestamp, Zoned};
 use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
-use plasmavmc_types::{Repository, Retention, VmId};
+use plasmavmc_types::{ClusterId, Inventory, Repository, Retention, VmId};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
     CheckOptions, ConfigOptions, Credentials, FileType, KeepOptions, KeyOptions, PruneOptions, ReadBackend,
-    ReadSubsetOption, RepositoryBackends, RepositoryOptions, WriteBackend,
+    ReadSubsetOption, WriteBackend,
 };
 
 use crate::backend::MonitoredBackend;
@@ -22,7 +22,7 @@ use crate::error::from_rustic;
 use crate::lock::RepositoryLocks;
 use crate::read::{OpenRepository, find_backup, parse_backup};
 use crate::watchdog::TargetWatchdog;
-use crate::{read, write};
+use crate::{claim, owners, read, write};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -70,9 +70,7 @@ pub fn open_repository(
     creates: bool,
 ) -> Result<(OpenRepository, RepositoryLocks, Arc<MonitoredBackend>), BackupError> {
     let backend = Arc::new(MonitoredBackend::open(repository, cache, Arc::clone(watch))?);
-    let backends = RepositoryBackends::new(backend.clone(), None);
-    let closed =
-        rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(from_rustic)?;
+    let closed = read::connect(&backend)?;
     let key = Credentials::password(&repository.key);
     let opened = match closed.config_id().map_err(from_rustic)? {
         Some(_) => closed.open(&key).map_err(from_rustic)?,
@@ -105,16 +103,15 @@ fn handle_request(
     match request {
         WorkerRequest::Create | WorkerRequest::Open => {}
         WorkerRequest::Discard => discard_repository(&backend)?,
-        WorkerRequest::List => {
-            let snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
-            let mut backups: Vec<Backup> = snapshots.iter().filter_map(parse_backup).collect();
-            backups.sort_by_key(|backup| backup.created_at_ms);
-            return Ok(WorkerFrame::Backups(backups));
+        WorkerRequest::List => return owners::list_with_arrivals(&opened, &backend).map(WorkerFrame::Inventory),
+        WorkerRequest::Claim(claims) => {
+            locks.with_shared_lock(watch, || claim::write_claims(opened, &backend, &claims))?
         }
-        WorkerRequest::Read { id } => read::serve_backup(&opened.to_indexed().map_err(from_rustic)?, &id)?,
+        WorkerRequest::Verify { id } => write::verify_backup(&read::load_index(opened, &backend)?, &id)?,
+        WorkerRequest::Read { id } => read::serve_backup(&read::load_index(opened, &backend)?, &id)?,
         WorkerRequest::Browse { id, path, with_content } => {
             // The ext4 reader cannot borrow, and this process ends with its request.
-            let repository = Box::leak(Box::new(opened.to_indexed().map_err(from_rustic)?));
+            let repository = Box::leak(Box::new(read::load_index(opened, &backend)?));
             crate::browse::send(
                 Box::leak(Box::new(read::BackupTree::find(repository, &id)?)),
                 &path,
@@ -129,15 +126,27 @@ fn handle_request(
         WorkerRequest::Delete { id } => opened
             .delete_snapshots(&[find_backup(&opened, &id)?.0.id])
             .map_err(from_rustic)?,
-        WorkerRequest::Expire { ids, plan, keep } => {
-            let snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+        WorkerRequest::Expire {
+            ids,
+            plan,
+            keep,
+            cluster,
+        } => {
+            let (inventory, mut snapshots) = owners::list(&opened, &backend)?;
+            owners::check_owner(&inventory, &ids, cluster)?;
+            let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+            snapshots.retain(|it| {
+                parse_backup(it).is_some_and(|it| ids.contains(&it.vm) && may_expire(&inventory, &it, cluster, now_ms))
+            });
             let old: Vec<_> = expired_backups_of(snapshots, &ids, plan.as_str(), keep)?
                 .iter()
                 .map(|snapshot| snapshot.id)
                 .collect();
             opened.delete_snapshots(&old).map_err(from_rustic)?;
         }
-        WorkerRequest::Prune => locks.with_shared_lock(watch, || prune_repository(&opened))?,
+        WorkerRequest::Prune => locks
+            .for_pruning()
+            .with_shared_lock(watch, || prune_repository(&opened))?,
         WorkerRequest::Check { reads_data } => {
             check_repository(&opened, CheckOptions::default().read_data(reads_data))?
         }
@@ -148,6 +157,15 @@ fn handle_request(
         }
     }
     Ok(WorkerFrame::Done)
+}
+
+/// A take-over may have been from the wrong time. So the backups of the owner before stay for a month.
+fn may_expire(inventory: &Inventory, backup: &Backup, cluster: ClusterId, now_ms: u64) -> bool {
+    const MONTH_MS: u64 = 30 * 24 * 3_600_000;
+    backup.author.as_ref().is_some_and(|author| author.cluster == cluster)
+        || inventory
+            .current_claim(backup.vm)
+            .is_some_and(|claim| now_ms.saturating_sub(claim.at_ms.max(backup.created_at_ms)) > MONTH_MS)
 }
 
 fn discard_repository(backend: &MonitoredBackend) -> Result<(), BackupError> {
@@ -223,7 +241,6 @@ pub fn prune_repository(opened: &OpenRepository) -> Result<(), BackupError> {
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
     use jiff::tz::TimeZone;
 
     use super::*;

@@ -41,6 +41,10 @@ impl TargetWatchdog {
         }
     }
 
+    pub fn take_last_error(&self) -> Option<String> {
+        self.last_error.lock().take()
+    }
+
     pub fn track_access<T>(&self, access: impl FnOnce() -> T) -> T {
         let now = Instant::now();
         self.in_flight.lock().push(now);

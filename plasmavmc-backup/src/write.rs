@@ -14,13 +14,15 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use plasmavmc_backup_protocol::{Backup, BackupError, NewBackup, WorkerFrame};
+use plasmavmc_types::Inventory;
 use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
 use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
 
 use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
+use crate::owners;
 use crate::read::{
-    BackupTree, DISK_SIZES_FILE, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, find_backup, parse_backup,
+    BackupTree, DISK_SIZES_FILE, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, load_index, parse_backup,
 };
 use crate::upload::Uploads;
 
@@ -77,13 +79,85 @@ fn verify_disks(
     Ok((sizes, disks))
 }
 
-pub fn write_backup(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) -> Result<Backup, BackupError> {
-    let repository = opened.to_indexed().map_err(from_rustic)?;
+/// Reads back what a backup has added to the one before. Its other blocks only have to be there.
+pub fn verify_backup(repository: &IndexedRepository, id: &str) -> Result<(), BackupError> {
+    let files = BackupTree::find(repository, id)?;
+    let (sizes, _) = verify_disks(repository, files.snapshot.clone())?;
+    for file in files.list_dir(&[METADATA_DIR])? {
+        files.read_file(&file)?;
+    }
+    let time = Some(files.snapshot.time.timestamp());
+    sizes.keys().try_for_each(|disk| {
+        files.for_each_block(disk, |_, block| {
+            if block.meta.mtime >= time {
+                files.read_file(&block)?;
+            }
+            Ok(())
+        })
+    })
+}
+
+/// Prepares a snapshot that has no other file.
+pub fn archive_readme(repository: &IndexedRepository, snapshot: SnapshotFile) -> Result<(), BackupError> {
+    let (entries, taken) = sync_channel(1);
+    let mut feeder = SnapshotFeeder {
+        entries,
+        time: Timestamp::now(),
+        fed: (0, 0),
+        uploads: Arc::default(),
+    };
+    feeder.add_file(
+        format!("/{METADATA_DIR}/README"),
+        README.len() as u64,
+        None,
+        Some(README.into()),
+    )?;
+    drop(feeder);
+    let (source, mut options) = (ChannelSource(Mutex::new(Some(taken))), BackupOptions::default());
+    options.parent_opts.force = true;
+    repository
+        .archive(&options, &source, snapshot, &["/".into()])
+        .map(drop)
+        .map_err(from_rustic)
+}
+
+fn new_snapshot(new: &NewBackup, inventory: &Inventory) -> SnapshotFile {
+    let time = Timestamp::from_millisecond(new.created_at_ms.cast_signed()).unwrap_or_default();
+    let mut snapshot = SnapshotFile {
+        time: time.to_zoned(TimeZone::system()),
+        hostname: new.name.clone(),
+        username: "plasmavmc".to_owned(),
+        ..SnapshotFile::default()
+    };
+    let mut tags = vec![
+        format!("vm={}", new.vm),
+        format!("consistency={}", new.consistency),
+        format!("cluster={}", new.author.cluster),
+        format!("host={}", new.author.host),
+    ];
+    tags.extend(new.plan.as_ref().map(|plan| format!("plan={plan}")));
+    tags.extend(
+        inventory
+            .current_claim(new.vm)
+            .map(|claim| format!("claim={}", claim.id)),
+    );
+    tags.into_iter().for_each(|tag| snapshot.tags.add(tag));
+    snapshot
+}
+
+pub fn write_backup(
+    opened: OpenRepository,
+    backend: &Arc<MonitoredBackend>,
+    new: NewBackup,
+) -> Result<Backup, BackupError> {
+    let (inventory, snapshots) = owners::list(&opened, backend)?;
+    owners::check_owner(&inventory, &new.ids, new.author.cluster)?;
+    let repository = load_index(opened, backend)?;
     // A parent that was deleted or is damaged is only a reason to read everything.
-    let found = new
-        .parent
-        .as_deref()
-        .and_then(|id| verify_disks(&repository, find_backup(&repository, id).ok()?.0).ok());
+    let found = snapshots
+        .into_iter()
+        .find(|it| Some(it.id.to_hex().as_str()) == new.parent.as_deref());
+    let found = found.and_then(|parent| verify_disks(&repository, parent).ok());
     let mut options = BackupOptions::default();
     options.parent_opts.force = found.is_none();
     if found.is_some() {
@@ -91,16 +165,8 @@ pub fn write_backup(opened: OpenRepository, backend: &MonitoredBackend, new: New
     }
     let (sizes, parent) = found.unwrap_or_default();
     WorkerFrame::Sizes(sizes).send(&[])?;
-    let time = Timestamp::from_millisecond(new.created_at_ms.cast_signed()).unwrap_or_default();
-    let mut snapshot = SnapshotFile {
-        time: time.to_zoned(TimeZone::system()),
-        hostname: new.name,
-        username: "plasmavmc".to_owned(),
-        ..SnapshotFile::default()
-    };
-    let tags = [format!("vm={}", new.vm), format!("consistency={}", new.consistency)];
-    let tags = tags.into_iter().chain(new.plan.map(|plan| format!("plan={plan}")));
-    tags.for_each(|tag| snapshot.tags.add(tag));
+    let snapshot = new_snapshot(&new, &inventory);
+    let time = snapshot.time.timestamp();
     let (entries, taken) = sync_channel(1);
     let feeder = SnapshotFeeder {
         entries,
@@ -125,7 +191,10 @@ pub fn write_backup(opened: OpenRepository, backend: &MonitoredBackend, new: New
         BackupError::Damaged(format!("expected to save {fed:?} files and bytes, but saved {saved:?}"))
     })?;
     // With the index as it is stored now.
-    verify_disks(&repository.drop_index().to_indexed().map_err(from_rustic)?, snapshot)?;
+    let repository = load_index(repository.drop_index(), backend)?;
+    verify_disks(&repository, snapshot)?;
+    // The upload may have taken days.
+    owners::check_owner(&owners::list(&repository, backend)?.0, &new.ids, new.author.cluster)?;
     backend.commit_snapshot().map(|()| backup)
 }
 

@@ -74,6 +74,7 @@ impl From<StoreFormat> for u32 {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterConfig {
     pub format: StoreFormat,
+    pub id: plasmavmc_types::ClusterId,
     pub timings: Timings,
     pub placement: PlacementMode,
     pub recovery: QuorumRecovery,

@@ -54,6 +54,16 @@ pub struct VmView {
 }
 
 impl VmView {
+    /// Why the VM must not run in this cluster.
+    pub fn transfer(&self) -> Option<&plasmavmc_types::SiteTransfer> {
+        self.restore_points
+            .as_ref()?
+            .value
+            .transfer
+            .as_ref()
+            .filter(|_| !self.is_deleted())
+    }
+
     /// The host that it is placed on.
     pub fn host(&self) -> Option<HostId> {
         Some(self.placement.as_ref()?.value.host)

@@ -12,7 +12,7 @@ use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::preflight::host_memory_mb;
 use plasmavmc_sandbox::ChildSetup;
-use plasmavmc_types::{Reason, Repository};
+use plasmavmc_types::{Inventory, Reason, Repository};
 use rustix::process::Resource;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -27,7 +27,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Enough for a list of 80,000 backups. Strings are cut, because error messages end up in the store.
 const HEADER_LIMIT: AnswerLimit = AnswerLimit {
     string_bytes: 8 << 10,
-    ..AnswerLimit::new(24 << 20, 750_000)
+    ..AnswerLimit::new(40 << 20, 1_200_000)
 };
 /// For all files of a backup together.
 const MAX_MANIFEST_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
@@ -125,9 +125,14 @@ impl BackupWorker {
         receive_frame(&mut self.output).await
     }
 
-    pub async fn read_backup_list(&mut self) -> Result<Vec<Backup>, Rejection> {
-        match self.receive_frame().await?.0 {
-            WorkerFrame::Backups(backups) => Ok(backups),
+    pub async fn list(repository: &Repository, cache: Option<&Path>) -> Result<Inventory, Rejection> {
+        match Self::start(repository, cache, WorkerRequest::List)
+            .await?
+            .receive_frame()
+            .await?
+            .0
+        {
+            WorkerFrame::Inventory(inventory) => Ok(inventory),
             other => Err(unexpected_frame(&other)),
         }
     }
@@ -151,8 +156,7 @@ impl BackupWorker {
     }
 
     async fn read_manifest(&mut self) -> Result<BackupManifest, Rejection> {
-        let backup = self.read_backup_list().await?.pop();
-        let backup = backup.ok_or_else(|| unexpected_frame(&WorkerFrame::Done))?;
+        let backup = self.read_backup().await?;
         let (sizes, mut files) = (self.read_sizes().await?, BTreeMap::new());
         let mut total_bytes = 0;
         for _ in 0..=MAX_MANIFEST_FILES {
@@ -202,6 +206,10 @@ impl BackupWorker {
     /// Ends a [`WorkerRequest::Write`].
     pub async fn finish_backup(mut self) -> Result<Backup, Rejection> {
         self.send(&WorkerFrame::Done, &[]).await?;
+        self.read_backup().await
+    }
+
+    async fn read_backup(&mut self) -> Result<Backup, Rejection> {
         match self.receive_frame().await?.0 {
             WorkerFrame::Saved(backup) => Ok(backup),
             other => Err(unexpected_frame(&other)),
@@ -233,6 +241,7 @@ pub fn repository_error(error: BackupError) -> Rejection {
     let reason = match error {
         BackupError::Address(_) | BackupError::NoRepository(_) => Reason::NoRepository,
         BackupError::File(_) => Reason::FileUnreadable,
+        BackupError::NotOwner(_) | BackupError::Rival(_) => Reason::NotOwner,
         BackupError::WrongKey => Reason::WrongKey,
         BackupError::NoBackup(_) => Reason::BackupNotFound,
         // Not "unavailable": clients would ask the next server, for the same target.
@@ -305,12 +314,12 @@ mod tests {
             created_at_ms: 0,
             data_bytes: 0,
             added_bytes: 0,
+            author: None,
+            claim: None,
+            received_at_ms: None,
         };
         for (count, fits) in [(MAX_MANIFEST_FILES, true), (MAX_MANIFEST_FILES + 1, false)] {
-            let mut frames = vec![
-                WorkerFrame::Backups(vec![backup.clone()]),
-                WorkerFrame::Sizes(BTreeMap::new()),
-            ];
+            let mut frames = vec![WorkerFrame::Saved(backup.clone()), WorkerFrame::Sizes(BTreeMap::new())];
             frames.extend((0..count).map(|number| WorkerFrame::File(number.to_string())));
             frames.push(WorkerFrame::Done);
             let answer: Vec<u8> = frames

@@ -40,7 +40,7 @@ macro_rules! described {
 }
 
 described! {
-    Oidc ApiToken CreateApiTokenResponse
+    Oidc ApiToken TakeOverPlan CreateApiTokenResponse
     Alerts LoginLink AddBackupTargetResponse BackupPlan BackupState BackupTarget Snapshot VmBackup BackupFile
     BalancePlan Certificate ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest

@@ -56,6 +56,7 @@ fn network_directory(state: &Path, network: &PrivateNetwork) -> PathBuf {
 /// What dnsmasq reads when it starts. It broadcasts its offers, because it may not add guests to the ARP table.
 fn configuration(PrivateNet { name, network, .. }: &PrivateNet, mtu: u32, directory: &Path) -> String {
     let (bridge, gateway, directory) = (network.bridge(), network.gateway(), directory.display());
+    let name = network.domain_name(name);
     let (subnet, netmask) = (network.subnet.network(), network.subnet.netmask());
     // A guest that gets no router here uses that of its other networks. Without internet access, public names are
     // useless, and upstream DNS queries would break the isolation.

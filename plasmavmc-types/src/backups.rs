@@ -6,7 +6,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LabelKey, LabelValue, ShortName, VmId, VmName, VmSpec};
+use crate::{Author, LabelKey, LabelValue, OperationId, ShortName, VmId, VmName, VmSpec};
 
 /// How to open a repository in restic's format.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -67,6 +67,28 @@ pub struct BackupTarget {
     /// Why the last pruning or check has failed.
     #[serde(default)]
     pub problem: String,
+    /// Why it could not be opened when a host last looked for the owners of its VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watch: Option<TargetWatch>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rehearsal: Option<RehearsalResult>,
+}
+
+/// How this cluster looks after the backups that another one writes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetWatch {
+    pub max_age_s: NonZeroU64,
+    pub rehearse_every_s: Option<NonZeroU64>,
+    /// Which backups were too old at the last look.
+    pub overdue: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RehearsalResult {
+    pub at_ms: u64,
+    pub failure: Option<String>,
 }
 
 /// Which VMs are backed up how often.
@@ -97,9 +119,6 @@ pub struct BackupPlan {
     /// How many VMs each host works on at the same time.
     #[serde(rename = "at_once")]
     pub parallel: NonZeroU32,
-    /// It creates, tests and deletes no backups.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_disabled: bool,
 }
 
 impl BackupPlan {
@@ -157,6 +176,11 @@ pub struct Backup {
     pub data_bytes: u64,
     /// What it has added to the repository.
     pub added_bytes: u64,
+    pub author: Option<Author>,
+    /// The claim by which its author owned the VM.
+    pub claim: Option<OperationId>,
+    /// The time of its file, if the repository is a directory. Unlike all else, a client of a server cannot forge that.
+    pub received_at_ms: Option<u64>,
 }
 
 /// Everything in a backup except the disk contents.

@@ -70,6 +70,21 @@ uuid_id!(
     OperationId,
     "operation id"
 );
+
+impl VmId {
+    /// The id of this VM's copy in a rehearsal.
+    #[must_use]
+    pub const fn copy_for(self, rehearsal: OperationId) -> Self {
+        Self(Uuid::from_u128(self.0.as_u128() ^ rehearsal.0.as_u128()))
+    }
+}
+
+uuid_id!(
+    /// A cluster, as backup repositories know it. Unlike the id of its store, it stays the same after a recovery.
+    #[derive(Default)]
+    ClusterId,
+    "cluster id"
+);
 uuid_id!(
     /// One attempt to start a VM. Responses to other attempts are discarded.
     AttemptId,

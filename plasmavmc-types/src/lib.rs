@@ -25,6 +25,7 @@ mod migration;
 mod name;
 mod networks;
 mod operations;
+mod ownership;
 mod pools;
 mod ports;
 mod reason;
@@ -42,7 +43,9 @@ mod vms;
 
 pub use access::Role;
 pub use address::{Address, GROUP_SOCKET_NAME, SYSTEM_RUN_DIR, local_socket_name};
-pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, Retention};
+pub use backups::{
+    Backup, BackupManifest, BackupPlan, BackupTarget, RehearsalResult, Repository, Retention, TargetWatch,
+};
 pub use cpu_features::CpuFeatureSet;
 pub use devices::{
     Attachment, DISKS_BY_ID, Device, DeviceBus, DeviceReport, HardwareId, HostDevice, HostDisk, MAX_DEVICES_PER_BUS,
@@ -56,19 +59,21 @@ pub use host::{
     HostMode, HostRecord, PoolInfo, Session, SessionState, Usage,
 };
 pub use ids::{
-    AttemptId, BootId, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId, ReplicaEpoch, VmId,
-    VmNumber,
+    AttemptId, BootId, ClusterId, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId,
+    ReplicaEpoch, VmId, VmNumber,
 };
 pub use images::{Image, ImageDigest, ImageName};
 pub use invalid::{FieldViolation, ValidationError, Validator};
 pub use migration::{Migration, MigrationReceiver, MigrationSide};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
-pub use networks::{Lan, Network, NetworkAddress, NetworkKind, PrivateNetwork, is_unmanaged_bridge};
+pub use networks::{Lan, Network, NetworkAddress, NetworkKind, PrivateNetwork, StandIn, is_unmanaged_bridge};
 pub use operations::{
     Decision, DiskTask, GuestPatch, HostBoot, HostPower, HostUpgrade, Operation, OperationError, OperationKind,
     OperationState, OperationStep, PatchPhase, PatchProgress, Progress, ReadinessProbe, RebootPolicy, RepositoryTask,
-    Requester, Task, UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
+    Requester, SettingsRestore, SiteAction, Task, UpgradePhase, UpgradeProgress, VmArrival, WorkAction, WorkItem,
+    Workflow, WorkflowKind,
 };
+pub use ownership::{Author, Claim, Inventory, Owner, SiteTransfer, TransferState};
 pub use pools::PoolCapabilities;
 pub use ports::{HostPort, PortPurpose, PortReport, REPLICA_PORTS, VXLAN_PORT, WIREGUARD_PORT};
 pub use reason::{Code, Reason};

@@ -78,6 +78,15 @@ pub struct PrivateNetwork {
     /// Between hosts, its packets go through WireGuard.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stand_in: Option<StandIn>,
+}
+
+/// Marks a network that takes the place of another one, for the time of a rehearsal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandIn {
+    pub rehearsal: crate::OperationId,
+    pub original: crate::NicNetwork,
 }
 
 #[derive(Deserialize)]
@@ -89,6 +98,7 @@ struct PrivateNetworkFields {
     blocks_lan: bool,
     #[serde(default)]
     encrypted: bool,
+    stand_in: Option<StandIn>,
 }
 
 impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
@@ -98,6 +108,7 @@ impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
         Ok(Self {
             blocks_lan: fields.blocks_lan,
             encrypted: fields.encrypted,
+            stand_in: fields.stand_in,
             ..Self::new(fields.number, fields.subnet, fields.internet)?
         })
     }
@@ -131,7 +142,16 @@ impl PrivateNetwork {
             internet,
             blocks_lan: false,
             encrypted: false,
+            stand_in: None,
         })
+    }
+
+    /// The name in the domain of its guests, `NAME.internal`, given the name of this network.
+    pub fn domain_name<'a>(&'a self, own: &'a ShortName) -> &'a ShortName {
+        match self.stand_in.as_ref().map(|it| &it.original) {
+            Some(crate::NicNetwork::Named(original)) => original,
+            _ => own,
+        }
     }
 
     /// The MTU of its guests, given that of guests in a network without encryption.

@@ -59,6 +59,8 @@ pub struct RestorePoints {
     pub live_restore: Option<LiveRestore>,
     #[serde(skip_serializing_if = "SnapshotLineage::is_empty")]
     pub lineage: SnapshotLineage,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<crate::SiteTransfer>,
 }
 
 /// Which snapshot descends from which, by their jobs. Only for display: it may name snapshots that were deleted since.
@@ -244,6 +246,9 @@ impl Consistency {
 #[serde(default)]
 pub struct BackupState {
     pub last: Option<LastBackup>,
+    /// This cluster has been the VM's owner in the repository. So another owner there has taken the VM from it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_owned: bool,
     /// The time of each plan's last backup.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub planned_at_ms: BTreeMap<ShortName, u64>,

@@ -23,8 +23,8 @@ import { VolumeService } from './gen/volume_pb';
 /** One half of the login's secret is stored under this name. The other one is in a cookie. */
 export const KEY = 'key';
 const CALL_TIMEOUT_MS = 60_000;
-/** These install software in a guest, or wait for every host. */
-const SLOW_CALLS = ['RepairGuest', 'RotateAuthority', 'RestoreSettings'];
+/** These install software in a guest, wait for every host, or read a backup repository. */
+const SLOW_CALLS = ['RepairGuest', 'RotateAuthority', 'PlanTakeOver', 'TakeOver', 'ReclaimVms'];
 
 /** The server has refused a call, because it does not know who makes it. */
 export const needsLogin = signal(false);

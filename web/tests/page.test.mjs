@@ -357,9 +357,12 @@ step('snapshots form a tree, and a backup is made', async () => {
   await page.field('Append-only: the cluster never deletes backups there').check();
   await page.confirms('Save');
   const [edited] = await json('backup target list');
- assert.deepEqual([edited.is_append_only, edited.upload_mbit], [true, 15]);
-  await page.picks('Actions for target nas', 'Restore cluster settings…');
+  assert.deepEqual([edited.is_append_only, edited.upload_mbit], [true, 15]);
+  await page.picks('Actions for target nas', 'Take over…');
   assert(!(await page.field('Restore users even if this cluster is in use').isChecked()));
+  await page.presses('Show the plan');
+  await page.sees('VM files is left out');
+  await audit(page);
   await page.confirms('Cancel');
   await page.opensView('Overview');
   await page.getByRole('region', { name: 'Backed up' }).getByText('2 VMs without a backup').waitFor();

@@ -6,6 +6,8 @@
 //!   service     the calls about backups
 //!   restore     what a restore creates or replaces
 //!   settings    the cluster's own state in each backup
+//!   take_over   what a take-over or a rehearsal would do
+//!   watch       looks for other owners, and at the backups of another cluster
 //! ```
 //! Must never: stop a VM before everything that could refuse has been checked.
 
@@ -13,7 +15,9 @@ pub mod jobs;
 pub mod restore;
 pub mod service;
 pub mod settings;
+mod take_over;
 pub mod targets;
+pub mod watch;
 
 use plasmavmc_types::{ShortName, ValidationError};
 

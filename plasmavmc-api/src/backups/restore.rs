@@ -9,18 +9,19 @@ use plasmavmc_core::backups::boot_test::{self, Evidence};
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::backups::targets::find_target;
+use plasmavmc_core::backups::transfer::check_owner;
 use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
-use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::{check_deletion_protection, rejection};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
+use plasmavmc_core::vms::lifecycle::{check_deletion_protection, check_not_transferred, rejection};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::RestoreBackupRequest;
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
-    BackupManifest, DesiredPower, DiskTask, Reason, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordFields,
-    VmSpec,
+    BackupManifest, DesiredPower, DiskTask, HostId, Reason, ShortName, Task, VmId, VmName, VmNumber, VmRecord,
+    VmRecordFields, VmSpec,
 };
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
@@ -50,7 +51,9 @@ pub async fn read_manifest(
 /// Waits for what a temporary VM shows about its backup.
 pub async fn await_boot(backend: &Backend, copy: VmId, has_seen_agent: bool) -> Result<Evidence, ApiError> {
     let begun = Instant::now();
-    let outcome = |view: &ClusterView| boot_test::outcome(view, copy, has_seen_agent, begun.elapsed().as_secs() * 1000);
+    let outcome = |view: &ClusterView| {
+        boot_test::outcome(view, copy, has_seen_agent, begun.elapsed().as_secs() * 1000, wall_ms())
+    };
     loop {
         // The time alone can decide it, too.
         if let Ok(outcome) = timeout(Duration::from_secs(1), backend.wait_for(outcome)).await {
@@ -97,7 +100,7 @@ impl<'a> VmRestore<'a> {
         let (purpose, starts) = match work {
             DiskTask::Recreate { start, .. } if succeeds || id == saved_vm => (RestoreMode::Original, *start),
             DiskTask::Recreate { start, .. } => (RestoreMode::Copy, *start),
-            DiskTask::Open { .. } => (RestoreMode::Open, true),
+            DiskTask::Open { rehearsal, .. } => (rehearsal.map_or(RestoreMode::Open, RestoreMode::Rehearsal), true),
             _ => (RestoreMode::Test, true),
         };
         Self {
@@ -142,7 +145,10 @@ impl<'a> VmRestore<'a> {
         }
         let number = (self.purpose == RestoreMode::Original).then_some(old.number());
         let record = new_vm_record(&view, self.id, adapted.spec, number)?;
-        let is_temporary = matches!(self.purpose, RestoreMode::Test | RestoreMode::Open);
+        let is_temporary = matches!(
+            self.purpose,
+            RestoreMode::Test | RestoreMode::Open | RestoreMode::Rehearsal(_)
+        );
         Ok((
             if is_temporary { record.into_temporary() } else { record },
             adapted.notes,
@@ -186,6 +192,9 @@ pub async fn begin_restore(
     if request.temporary && request.new_name.is_empty() {
         return Err(ApiError::invalid_field("new_name", "is required for a temporary VM"));
     }
+    if request.new_name.is_empty() {
+        check_may_recreate(host, backend, &target, saved.backup.vm, request.host_is_dead).await?;
+    }
     let new_id = VmId::from_uuid(Uuid::new_v4());
     let heartbeat_ages = backend.read_with_heartbeats(|_, heartbeat_ages| heartbeat_ages.clone());
     let choose = |view: &ClusterView| {
@@ -215,7 +224,11 @@ pub async fn begin_restore(
         };
         let name = VmName::new(name)?;
         let work = match request.temporary {
-            true => DiskTask::Open { target, backup },
+            true => DiskTask::Open {
+                target,
+                backup,
+                rehearsal: None,
+            },
             false => DiskTask::Recreate {
                 target,
                 backup,
@@ -230,6 +243,35 @@ pub async fn begin_restore(
         Ok((Task::Disks { vm, name, work }, host))
     };
     jobs::submit(backend, &key, choose).await
+}
+
+/// Refuses to create a VM as it was while another cluster may run it.
+async fn check_may_recreate(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    target: &ShortName,
+    vm: VmId,
+    host_is_dead: bool,
+) -> Result<(), ApiError> {
+    backend.read_view(|view| view.vms.get(&vm).map_or(Ok(()), check_not_transferred))?;
+    if host_is_dead || backend.read_view(|view| view.vm_record(vm).is_none_or(VmRecord::is_deleted)) {
+        let (_, inventory) = super::service::list(host, backend, target.as_str()).await?;
+        backend
+            .read_view(|view| check_owner(view, &inventory, vm, "take it over, or restore it under another name"))?;
+    }
+    Ok(())
+}
+
+/// The host and the record of the VM that `work` makes, and how it differs from the backup.
+pub fn plan_new_vm(
+    view: &ClusterView,
+    ages: &HeartbeatAges,
+    (vm, name): (VmId, &VmName),
+    work: &DiskTask,
+    saved: &BackupManifest,
+) -> Result<(HostId, VmRecord, Vec<String>), ApiError> {
+    let (record, notes) = VmRestore::new(view, (vm, name), work, saved.backup.vm).build_vm_record(view, saved)?;
+    Ok((restored::choose_host(view, ages, &record, None)?, record, notes))
 }
 
 /// Fails if the caller has not named the VM to replace, or is wrong about whether its host is online.

@@ -2,11 +2,14 @@
 
 use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::targets::{confirm_key, delete_plan, enable_plan, find_target, remove_target};
+use plasmavmc_core::backups::targets::{confirm_key, delete_plan, find_target, remove_target};
+use plasmavmc_core::backups::transfer;
+use plasmavmc_core::operations::plans::in_dependency_order;
+use plasmavmc_core::operations::sites::{Reclaim, hand_over_workflow};
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
-use plasmavmc_core::vms::lifecycle::check_not_restoring;
+use plasmavmc_core::vms::lifecycle::{check_not_restoring, check_not_transferred};
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::backup_service_server::BackupService;
@@ -14,29 +17,47 @@ use plasmavmc_proto::api::{
     AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings, CheckBackupTargetRequest, ConfirmBackupKeyRequest,
     CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest, DeleteBackupResponse, GetBackupSettingsRequest,
     ListBackupStatesRequest, ListBackupStatesResponse, ListBackupsRequest, ListBackupsResponse, Operation,
-    RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, RestoreSettingsResponse,
-    TestBackupRequest, VmBackup,
+    RemoveBackupTargetRequest, RestoreBackupRequest, TestBackupRequest, VmBackup,
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, peers};
-use plasmavmc_types::{Backup, BackupState, DiskTask, RepositoryTask, ShortName, Task, VmRecord};
+use plasmavmc_types::{
+    Backup, BackupState, DiskTask, Inventory, RepositoryTask, ShortName, Task, TransferState, VmRecord,
+};
 use tonic::{Request, Response};
 
 use super::jobs::{submit, submit_for_vm};
-use super::{parse_name, restore, settings, targets};
+use super::take_over::TakeOver;
+use super::{parse_name, restore, targets};
 use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
+use crate::workflow_call::{WorkflowCall, select_vms};
 use crate::{Api, ApiError, Backend, LocalHost};
 
-/// The backups in a target, oldest first.
-pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
+pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Inventory), ApiError> {
     backend.catch_up().await?;
     let (name, target) = backend.read_view(|view| find_target(view, target))?;
-    let mut backups = host.list_backups(&target.repository).await?;
-    for backup in &mut backups {
-        backup.vm = backend.read_view(|view| restored::current_vm_id(view, backup.vm));
-    }
-    Ok((name, backups))
+    Ok((name, host.list_backups(&target.repository).await?))
+}
+
+/// The target through which these VMs, or any that were lost, have left. It may have been removed since.
+fn reclaim_target(
+    backend: &Backend,
+    view: &ClusterView,
+    request: &api::ReclaimVmsRequest,
+) -> Result<ShortName, ApiError> {
+    let named = request.vms.first().map(|vm| backend.find_vm(view, vm)).transpose()?;
+    let used = view.vms.iter().find_map(|(id, vm)| {
+        let transfer = vm
+            .transfer()
+            .filter(|it| ["", it.target.as_str()].contains(&request.target.as_str()))?;
+        named
+            .map_or(matches!(transfer.state, TransferState::Lost { .. }), |named| {
+                named == *id
+            })
+            .then(|| transfer.target.clone())
+    });
+    used.map_or_else(|| Ok(find_target(view, &request.target)?.0), Ok)
 }
 
 fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
@@ -46,6 +67,7 @@ fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Pro
     let blank = api::BackupState {
         vm_id: vm.to_string(),
         vm_name: record.spec().name.to_string(),
+        transfer: view.vms[&vm].transfer().map(ToString::to_string).unwrap_or_default(),
         ..api::BackupState::default()
     };
     let shown = view.backup_targets.keys().filter_map(|target| {
@@ -139,12 +161,6 @@ impl BackupService for Api {
             .await
     }
 
-    async fn enable_backup_plan(&self, request: Request<api::EnableBackupPlanRequest>) -> RpcResult<BackupSettings> {
-        let name = parse_name("name", &request.get_ref().name)?;
-        self.change_backup_settings(|view| enable_plan(view, &name, wall_ms()))
-            .await
-    }
-
     async fn delete_backup_plan(&self, request: Request<DeleteBackupPlanRequest>) -> RpcResult<BackupSettings> {
         let name = parse_name("name", &request.get_ref().name)?;
         self.change_backup_settings(|view| delete_plan(view, &name)).await
@@ -170,7 +186,7 @@ impl BackupService for Api {
             let matches_filter = |record: &&VmRecord| {
                 let is_visible =
                     backend.scope.can_see_vm(view, record.id()) && only.is_none_or(|only| only == record.id());
-                is_visible && backups::has_data_to_back_up(record)
+                is_visible && (backups::has_data_to_back_up(record) || transfer::state(view, record.id()).is_some())
             };
             let problems = backups::problems(view, wall_ms());
             Ok::<_, ApiError>(
@@ -197,8 +213,11 @@ impl BackupService for Api {
 
     async fn list_backups(&self, request: Request<ListBackupsRequest>) -> RpcResult<ListBackupsResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, mut backups) = list(&*self.member()?.local, &backend, &request.target).await?;
+        let (target, Inventory { mut backups, .. }) = list(&*self.member()?.local, &backend, &request.target).await?;
         backend.read_view(|view| {
+            backups
+                .iter_mut()
+                .for_each(|backup| backup.vm = restored::current_vm_id(view, backup.vm));
             let id = request.id.as_str();
             let known = backend.find_vm(view, id).ok();
             // Also those of an earlier VM with this name.
@@ -245,8 +264,16 @@ impl BackupService for Api {
             restore::read_manifest(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
         let repository = targets::repository(&backend, target.as_str())?;
+        let inventory = self.member()?.local.list_backups(&repository).await?;
         backend
             .read_view(|view| {
+                transfer::check_owner(
+                    view,
+                    &inventory,
+                    vm,
+                    "only its owner deletes its backups. If that cluster is gone, use 'restic forget'",
+                )?;
+                view.vms.get(&vm).map_or(Ok(()), check_not_transferred)?;
                 let mut readers = live_restore::reading_from(view, &target).filter(|(_, restore)| restore.backup == id);
                 readers.try_for_each(|(record, _)| check_not_restoring(&view.vms[&record.id()]))
             })
@@ -281,8 +308,64 @@ impl BackupService for Api {
         )
     }
 
-    async fn restore_settings(&self, request: Request<RestoreSettingsRequest>) -> RpcResult<RestoreSettingsResponse> {
-        let backend = self.backend(&request)?;
-        to_rpc_result(settings::restore(&*self.member()?.local, &backend, request.get_ref()).await)
+    async fn plan_take_over(&self, request: Request<api::PlanTakeOverRequest>) -> RpcResult<api::TakeOverPlan> {
+        let (backend, request) = (self.backend(&request)?, request.into_inner());
+        let found = TakeOver::read(
+            &*self.member()?.local,
+            &backend,
+            &request.name,
+            request.options.unwrap_or_default(),
+        )
+        .await?;
+        let (view, ages) = backend.read_with_heartbeats(|view, ages| (view.clone(), ages.clone()));
+        to_rpc_result(found.preview(&view, &ages))
+    }
+
+    async fn take_over(&self, request: Request<api::TakeOverRequest>) -> RpcResult<Operation> {
+        let call = WorkflowCall::new(self, "TakeOver", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let options = call.request.options.clone().unwrap_or_default();
+        let found = TakeOver::read(&*self.member()?.local, &call.backend, &call.request.name, options).await?;
+        call.submit_workflow(|items, view, ages| found.workflow(items, view, ages))
+            .await
+    }
+
+    async fn hand_over_vm(&self, request: Request<api::HandOverVmRequest>) -> RpcResult<Operation> {
+        let call = WorkflowCall::new(self, "HandOverVm", request, |it| (&mut it.request_id, &mut it.wait))?;
+        call.submit_workflow(|items, view, _| {
+            let (target, _) = find_target(view, &call.request.target)?;
+            Ok(hand_over_workflow(
+                items,
+                view,
+                call.backend.find_vm(view, &call.request.id)?,
+                &target,
+            )?)
+        })
+        .await
+    }
+
+    async fn reclaim_vms(&self, request: Request<api::ReclaimVmsRequest>) -> RpcResult<Operation> {
+        let call = WorkflowCall::new(self, "ReclaimVms", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let (backend, request) = (&call.backend, &call.request);
+        backend.catch_up().await?;
+        let target = backend.read_view(|view| reclaim_target(backend, view, request))?;
+        let mut inventory = None;
+        if backend.read_view(|view| view.backup_targets.contains_key(&target)) {
+            inventory = Some(list(&*self.member()?.local, backend, target.as_str()).await?.1);
+        }
+        let reclaim = Reclaim {
+            target: &target,
+            inventory: inventory.as_ref(),
+            force: request.force,
+            now_ms: wall_ms(),
+        };
+        call.submit_workflow(|items, view, _| {
+            let vms = if request.vms.is_empty() {
+                in_dependency_order(view, |record| reclaim.is_needed(view, record.id()))
+            } else {
+                select_vms(backend, view, &request.vms, &Default::default())?
+            };
+            Ok(reclaim.workflow(items, view, &Vec::from_iter(vms.into_iter().map(|(_, record)| record)))?)
+        })
+        .await
     }
 }

@@ -4,20 +4,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use plasmavmc_core::admission::subnets::allocate_private_network;
 use plasmavmc_core::backups;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::RestoreMode;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
-use plasmavmc_proto::api::{MissingVm, RestoreSettingsRequest, RestoreSettingsResponse};
+use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
-use plasmavmc_types::{BackupManifest, BackupPlan, DesiredPower, Network, Reason, ShortName, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{
+    BackupManifest, BackupPlan, Network, NetworkKind, Reason, SettingsRestore, ShortName, VmId, VmName, VmRecord,
+    VmSpec,
+};
 use serde_json::Value;
 
-use super::restore::{new_vm_record, read_manifest};
-use super::service::list;
+use super::restore::new_vm_record;
+use crate::ApiError;
 use crate::vms::vm_record;
-use crate::{ApiError, Backend, LocalHost};
 
 const VM_FILE: &str = "vm.json";
 /// Values by their keys, as `plasmavmc kv` shows them.
@@ -29,9 +32,13 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     let vms = view
         .vm_records()
         .filter(|record| !record.is_deleted() && !backups::is_temporary_vm(record));
+    let networks = view
+        .networks
+        .keys()
+        .filter(|name| backups::rehearsal::stand_ins(view).all(|(other, ..)| other != *name));
     let keys = [Key::CONFIG, Key::Alerts(SingletonId), Key::Oidc(SingletonId)]
         .into_iter()
-        .chain(view.networks.keys().cloned().map(Key::Network))
+        .chain(networks.cloned().map(Key::Network))
         .chain(view.pools.keys().cloned().map(Key::Pool))
         .chain(view.devices.keys().cloned().map(Key::Device))
         .chain(view.images.keys().cloned().map(Key::Image))
@@ -76,50 +83,74 @@ pub fn backed_up_networks(saved: &BackupManifest) -> Result<Vec<Network>, ApiErr
     Ok(networks)
 }
 
-pub async fn restore(
-    host: &dyn LocalHost,
-    backend: &Backend,
-    request: &RestoreSettingsRequest,
-) -> Result<RestoreSettingsResponse, ApiError> {
-    let (target, all) = list(host, backend, &request.name).await?;
-    let Some(newest) = all.last() else {
-        let message = format!("backup target {target} contains no backups");
-        return Err(rejection(Reason::BackupNotFound, message).into());
-    };
-    let (_, saved) = read_manifest(host, backend, target.as_str(), &newest.id).await?;
-    let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
-    for (key, value) in parse_file::<BTreeMap<String, Value>>(&saved, CLUSTER_FILE)? {
+/// The settings in a backup, in the order in which they are restored, and notes about those that cannot be read.
+fn backed_up_entries(saved: &BackupManifest) -> Result<(Vec<Entry>, Vec<String>), ApiError> {
+    let (mut entries, mut notes) = (Vec::new(), Vec::new());
+    for (key, value) in parse_file::<BTreeMap<String, Value>>(saved, CLUSTER_FILE)? {
         match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {
             Some(entry) => entries.push(entry),
-            None => answer.notes.push(format!("skipped {key}: this version cannot read it")),
+            None => notes.push(format!("skipped {key}: this version cannot read it")),
         }
     }
     restored::sort_for_restore(&mut entries);
-    let (mut settings, mut skipped_plans) = (Vec::new(), Vec::new());
-    for entry in entries {
-        if let Entry::VmRecord(vm, record) = &entry
-            && has_own_disks(&entry)
-            && backend.read_view(|view| !view.vms.contains_key(vm))
-        {
-            let newest = all.iter().rfind(|backup| backup.vm == *vm);
-            answer.vms.push(MissingVm {
-                name: record.spec().name.to_string(),
-                backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
-                was_on: record.power() == DesiredPower::On,
-            });
-        }
-        match entry {
-            Entry::BackupPlan(name, plan) if plan.target != target => skipped_plans.push(format!(
-                "skipped backup plan {name}: it uses backup target {}",
-                plan.target
-            )),
-            entry => settings.push(entry),
-        }
-    }
-    let notes = restore_entries(backend, &settings, request.with_users).await?;
-    answer.notes.extend(notes);
-    answer.notes.extend(skipped_plans);
-    Ok(answer)
+    Ok((entries, notes))
+}
+
+/// All VMs that the cluster had when the backup was made.
+pub fn backed_up_vms(saved: &BackupManifest) -> Result<Vec<VmRecord>, ApiError> {
+    let records = backed_up_entries(saved)?.0.into_iter().filter_map(|entry| match entry {
+        Entry::VmRecord(_, record) => Some(record),
+        _ => None,
+    });
+    Ok(records.collect())
+}
+
+pub fn backed_up_plans(saved: &BackupManifest) -> Result<Vec<(ShortName, BackupPlan)>, ApiError> {
+    let plans = backed_up_entries(saved)?.0.into_iter().filter_map(|entry| match entry {
+        Entry::BackupPlan(name, plan) => Some((name, plan)),
+        _ => None,
+    });
+    Ok(plans.collect())
+}
+
+/// The settings that a take-over restores, and notes about the others.
+pub fn select_entries(
+    view: &ClusterView,
+    saved: &BackupManifest,
+    target: &ShortName,
+    wanted: &SettingsRestore,
+) -> Result<(Vec<Entry>, Vec<String>), ApiError> {
+    let (mut entries, mut notes) = backed_up_entries(saved)?;
+    let old_target = entries.iter().find_map(|entry| match entry {
+        Entry::BackupPlan(name, plan) if wanted.known_plan.as_ref() == Some(name) => Some(plan.target.clone()),
+        _ => None,
+    });
+    let is_foreign = !backups::take_over::is_own(view, &saved.backup);
+    entries.retain_mut(|entry| {
+        let is_missing = view.get(&entry.key()).is_none();
+        notes.push(match entry {
+            Entry::VmRecord(vm, _) => return wanted.vms.contains(vm),
+            Entry::Network(name, _) => return wanted.only_networks.as_ref().is_none_or(|only| only.contains(name)),
+            _ if wanted.only_networks.is_some() => return false,
+            Entry::BackupPlan(_, plan) if plan.target == *old_target.as_ref().unwrap_or(target) => {
+                (plan.target, plan.created_at_ms) = (target.clone(), Some(wall_ms()));
+                return true;
+            }
+            Entry::BackupPlan(name, plan) if is_missing => {
+                format!("skipped backup plan {name}: it uses backup target {}", plan.target)
+            }
+            // A VM would wait for what has stayed at the old site.
+            Entry::Pool(name, _) if is_foreign && is_missing => {
+                format!("skipped pool {name}: to use one of this name, add it first")
+            }
+            Entry::Device(name, _) if is_foreign && is_missing => {
+                format!("skipped device {name}: to use one of this name, add it first")
+            }
+            _ => return true,
+        });
+        false
+    });
+    Ok((entries, notes))
 }
 
 /// Such a VM is restored from a backup of its own.
@@ -127,39 +158,33 @@ fn has_own_disks(entry: &Entry) -> bool {
     matches!(entry, Entry::VmRecord(_, record) if !record.spec().own_volumes().is_empty())
 }
 
-/// Restores what the cluster lacks, and returns notes for the user. The networks come first, and decide whether the rest
-/// may follow.
-pub(crate) async fn restore_entries(
-    backend: &Backend,
-    entries: &[Entry],
-    with_users: bool,
-) -> Result<Vec<String>, ApiError> {
+/// Applies to a draft what the cluster lacks, and returns notes for the user.
+pub fn draft_entries(draft: &mut ClusterView, entries: &[Entry], with_users: bool) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
     for entry in entries {
-        if matches!(entry, Entry::Network(..)) {
-            notes.extend(restore_or_skip(backend, entry, false).await);
-        }
-    }
-    backend.catch_up().await?;
-    backend.read_view(|view| restored::check_stays_encrypted(view, entries))?;
-    let restores_access = with_users || backend.read_view(restored::is_unused_cluster);
-    for entry in entries {
-        if !matches!(entry, Entry::Network(..)) && !has_own_disks(entry) {
-            notes.extend(restore_or_skip(backend, entry, restores_access).await);
-        }
+        let (write, note) = restore_or_skip(draft, entries, entry, with_users)?;
+        write.unwrap_or_default().apply_to(draft, draft.revision.max(1));
+        notes.extend(note);
     }
     Ok(notes)
 }
 
-async fn restore_or_skip(backend: &Backend, entry: &Entry, restores_access: bool) -> Option<String> {
-    let restored = backend
-        .change_returning(|view| restore_entry(view, entry, restores_access))
-        .await;
-    restored.unwrap_or_else(|error| Some(format!("skipped {}: {error}", entry.key())))
+/// The transaction for one of the `entries`, and its note. Only a VM that would lose its encryption fails it.
+pub fn restore_or_skip(
+    view: &ClusterView,
+    entries: &[Entry],
+    entry: &Entry,
+    with_users: bool,
+) -> Result<(Option<Transaction>, Option<String>), ApiError> {
+    if matches!(entry, Entry::VmRecord(..)) {
+        restored::check_stays_encrypted(view, entries)?;
+    }
+    let restored = restore_entry(view, entry, with_users);
+    Ok(restored.unwrap_or_else(|error| (None, Some(format!("skipped {}: {error}", entry.key())))))
 }
 
 /// Restores one entry unless the cluster has it, and returns a note for the user.
-pub(crate) fn restore_entry(
+fn restore_entry(
     view: &ClusterView,
     entry: &Entry,
     restores_access: bool,
@@ -184,7 +209,7 @@ pub(crate) fn restore_entry(
             };
             (write, format!("network {name}"))
         }
-        _ if exists => return Ok((None, None)),
+        _ if exists || has_own_disks(entry) => return Ok((None, None)),
         Entry::Image(name, image) => {
             return Ok((
                 None,
@@ -194,7 +219,10 @@ pub(crate) fn restore_entry(
                 )),
             ));
         }
-        Entry::VmRecord(vm, old) => restore_vm(view, *vm, old)?,
+        Entry::VmRecord(vm, old) => {
+            let (record, _) = diskless_record(view, old, (*vm, &old.spec().name), RestoreMode::Original)?;
+            return Ok((Some(write.create_vm(record)), None));
+        }
         Entry::Pool(name, pool) => {
             match plasmavmc_core::pools::create(view, name, &crate::pools::with_new_claim(pool))? {
                 Some(write) => (write, format!("pool {name}")),
@@ -204,7 +232,7 @@ pub(crate) fn restore_entry(
         Entry::Device(name, _) => (write.create(entry.clone()), format!("device {name}")),
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
-        Entry::BackupPlan(name, plan) => restore_plan(name, plan),
+        Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),
         Entry::Oidc(..) => (
             write.create(entry.clone()),
             "the settings for single sign-on".to_owned(),
@@ -217,32 +245,22 @@ pub(crate) fn restore_entry(
         let why = "may have been removed on purpose: only a restore with users brings that back";
         return Ok((None, Some(format!("skipped {what}, which {why}"))));
     }
-    Ok((Some(write), Some(format!("restored: {what}"))))
+    Ok((Some(write), Some(format!("restores {what}"))))
 }
 
-fn restore_vm(view: &ClusterView, vm: VmId, old: &VmRecord) -> Result<(Transaction, String), ApiError> {
-    let (name, no_disks) = (&old.spec().name, BTreeSet::new());
-    let spec = restored::adapt_spec(view, (old.spec(), &no_disks), (vm, name), RestoreMode::Original)?.spec;
-    // The old cluster may still write to files that are named by path.
-    let (power, what) = match spec.writable_disks().next() {
-        Some(_) => (
-            DesiredPower::Off,
-            "remains stopped because its disks are not managed by the cluster",
-        ),
-        None => (old.power(), "has no disks"),
+/// The record of a VM that has no disks of its own, or of its copy. It is switched off.
+pub fn diskless_record(
+    view: &ClusterView,
+    old: &VmRecord,
+    (vm, name): (VmId, &VmName),
+    mode: RestoreMode,
+) -> Result<(VmRecord, Vec<String>), ApiError> {
+    let adapted = restored::adapt_spec(view, (old.spec(), &BTreeSet::new()), (vm, name), mode)?;
+    let record = match mode {
+        RestoreMode::Original => new_vm_record(view, vm, adapted.spec, Some(old.number()))?,
+        _ => new_vm_record(view, vm, adapted.spec, None)?.into_temporary(),
     };
-    let record = new_vm_record(view, vm, spec, Some(old.number()))?.with_desired_power(power)?;
-    Ok((Transaction::new().create_vm(record), format!("VM {name}, which {what}")))
-}
-
-/// The old cluster may still be running. With the same plan and VM ids, each would expire the backups of the other.
-fn restore_plan(name: &ShortName, plan: &BackupPlan) -> (Transaction, String) {
-    let plan = BackupPlan {
-        is_disabled: true,
-        ..plan.clone()
-    };
-    let note = format!("backup plan {name}, disabled. Enable it once the old cluster is gone for good");
-    (Transaction::new().create(Entry::BackupPlan(name.clone(), plan)), note)
+    Ok((record, adapted.notes))
 }
 
 /// A new cluster has default networks. They are replaced if no VM uses them, because the restored VMs have addresses in
@@ -264,10 +282,17 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
         .filter(|other| other.name != *name);
     let collides = |other: &&Network| {
         let both = other.as_private().zip(network.as_private());
-        both.is_some_and(|(one, other)| {
-            one.number == other.number || one.subnet.contains(&other.subnet) || other.subnet.contains(&one.subnet)
-        })
+        both.is_some_and(|(one, other)| one.subnet.contains(&other.subnet) || other.subnet.contains(&one.subnet))
     };
+    let mut renumbered = network.clone();
+    if let NetworkKind::Private(private) = &mut renumbered.kind
+        && others
+            .clone()
+            .filter_map(Network::as_private)
+            .any(|other| other.number == private.number)
+    {
+        private.number = allocate_private_network(view)?.number;
+    }
     match others.find(collides) {
         Some(other) => {
             let message = format!("conflicts with network {}", other.name);
@@ -276,7 +301,7 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
         None => Ok(Some(
             Transaction::new()
                 .expect_unchanged(key, view.networks.get(name))
-                .put(network.clone()),
+                .put(renumbered),
         )),
     }
 }

@@ -15,8 +15,8 @@ use plasmavmc_proto::node::OpenRepositoryRequest;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{Entry, Key, Transaction, peers};
 use plasmavmc_types::{
-    Address, BackupPlan, BackupTarget, LabelKey, LabelValue, Reason, Repository, Retention, ShortName, Validator, VmId,
-    VmName,
+    Address, BackupPlan, BackupTarget, LabelKey, LabelValue, Reason, Repository, Retention, ShortName, TargetWatch,
+    Validator, VmId, VmName,
 };
 use rand::distr::{Alphanumeric, SampleString};
 
@@ -42,6 +42,16 @@ pub fn target_to_api(view: &ClusterView, name: &ShortName, target: &BackupTarget
         url: target.repository.redacted_url(),
         is_append_only: target.is_append_only,
         is_off_site: target.is_off_site,
+        watch: target.watch.as_ref().map(|watch| api::BackupWatch {
+            max_age_s: watch.max_age_s.get(),
+            rehearse_every_s: watch.rehearse_every_s.map_or(0, NonZeroU64::get),
+        }),
+        rehearsed_at_ms: target.rehearsal.as_ref().map_or(0, |it| it.at_ms),
+        rehearsal_failure: target
+            .rehearsal
+            .as_ref()
+            .and_then(|it| it.failure.clone())
+            .unwrap_or_default(),
         upload_mbit: target.upload_mbit.map_or(0, NonZeroU32::get),
         is_key_confirmed: target.is_key_confirmed,
         problem: backups::target_problem(view, name, target).unwrap_or_default(),
@@ -72,7 +82,6 @@ pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
         keep_yearly: plan.keep.yearly,
         test_every_s: plan.test_every_s.map_or(0, NonZeroU64::get),
         parallel: plan.parallel.get(),
-        is_disabled: plan.is_disabled,
     };
     BackupSettings {
         targets: view
@@ -152,6 +161,26 @@ pub async fn add(
     })
 }
 
+fn parse_watch(watch: api::BackupWatch) -> Result<Option<TargetWatch>, ApiError> {
+    if (1..MIN_INTERVAL_S).contains(&watch.max_age_s) {
+        return Err(ApiError::invalid_field(
+            "watch.max_age_s",
+            "must be at least one minute",
+        ));
+    }
+    if (1..3600).contains(&watch.rehearse_every_s) {
+        return Err(ApiError::invalid_field(
+            "watch.rehearse_every_s",
+            "must be at least one hour",
+        ));
+    }
+    Ok(NonZeroU64::new(watch.max_age_s).map(|max_age_s| TargetWatch {
+        max_age_s,
+        rehearse_every_s: NonZeroU64::new(watch.rehearse_every_s),
+        overdue: None,
+    }))
+}
+
 pub async fn update(
     member: &Member,
     backend: &Backend,
@@ -159,6 +188,7 @@ pub async fn update(
 ) -> Result<api::BackupTarget, ApiError> {
     backend.catch_up().await?;
     let (name, old) = backend.read_view(|view| find_target(view, &request.name))?;
+    let watch = request.watch.map(parse_watch).transpose()?;
     let mut repository = old.repository.clone();
     repository.credentials.extend(request.credentials);
     if !request.url.is_empty() {
@@ -183,6 +213,7 @@ pub async fn update(
         target.is_append_only = request.is_append_only.unwrap_or(target.is_append_only);
         target.is_off_site = request.is_off_site.unwrap_or(target.is_off_site);
         target.upload_mbit = request.upload_mbit.map_or(target.upload_mbit, NonZeroU32::new);
+        target.watch = watch.clone().unwrap_or(target.watch);
         let shown = target_to_api(view, &name, &target);
         Ok((
             Some(backups::edit_target(view, &name, Transaction::new(), |it| *it = target)),
@@ -195,7 +226,7 @@ pub async fn update(
 async fn ensure_repository(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
     // A given key implies an existing repository. A typo must not create an empty one.
     let opened = if has_key {
-        host.list_backups(repository).await.map(drop)
+        host.open_repository(repository).await
     } else {
         host.create_repository(repository).await
     };
@@ -298,7 +329,6 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         created_at_ms: view
             .backup_plans
             .get(&name)
-            .filter(|existing| !existing.value.is_disabled)
             .map_or(Some(wall_ms()), |existing| existing.value.created_at_ms),
         labels: labels.unwrap_or_default(),
         every_s: NonZeroU64::new(requested.every_s).unwrap_or(NonZeroU64::MIN),
@@ -306,8 +336,6 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         keep,
         test_every_s: NonZeroU64::new(requested.test_every_s),
         parallel: NonZeroU32::new(requested.parallel).unwrap_or(NonZeroU32::MIN),
-        // Only `enable_plan` enables a plan: a client that edits one may not know that it is disabled.
-        is_disabled: requested.is_disabled || view.backup_plans.get(&name).is_some_and(|it| it.value.is_disabled),
     })?;
     let keys = [Key::BackupPlan(name.clone()), Key::BackupTarget(target)].into_iter();
     let write = keys.fold(Transaction::new(), |write, key| {

@@ -1,6 +1,6 @@
 //! Backup targets and plans, without a repository.
 
-use plasmavmc_core::backups::targets::enable_plan;
+use plasmavmc_core::backups::restored;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Entry, Transaction, samples};
 use plasmavmc_types::{Backup, BackupManifest, BackupTarget, DiskTask, Repository, UserName};
@@ -44,24 +44,6 @@ fn a_plan_runs_at_most_once_a_minute() {
     drop(targets::set_plan(&with_target(), &plan(60)).unwrap());
 }
 
-#[test]
-fn a_restored_plan_is_disabled_until_somebody_enables_it() {
-    let is_disabled_after = |view: &mut ClusterView, write: Transaction, revision| {
-        assert!(write.apply_to(view, revision));
-        targets::settings_to_api(view).plans[0].is_disabled
-    };
-    let (mut old, mut new) = (with_target(), with_target());
-    let write = targets::set_plan(&old, &plan(3600)).unwrap();
-    assert!(!is_disabled_after(&mut old, write, 2));
-    let (name, saved) = old.backup_plans.pop_first().unwrap();
-    let (write, _) = settings::restore_entry(&new, &Entry::BackupPlan(name, saved.value), false).unwrap();
-    assert!(is_disabled_after(&mut new, write.unwrap(), 2));
-    let edit = targets::set_plan(&new, &plan(7200)).unwrap();
-    assert!(is_disabled_after(&mut new, edit, 3));
-    let write = enable_plan(&new, &samples::short_name("often"), 0).unwrap();
-    assert!(!is_disabled_after(&mut new, write, 4));
-}
-
 /// A cluster with the network `inner`, and maybe a VM in it.
 async fn with_network(encrypted: bool, vm: Option<&str>) -> SimulatedCluster {
     let cluster = SimulatedCluster::with_hosts(1).await;
@@ -85,15 +67,15 @@ async fn the_vms_of_an_encrypted_network_are_not_restored_into_a_plain_one() {
         networks.chain(view.vm_records().cloned().map(Entry::from)).collect()
     });
 
-    let in_use = with_network(false, Some("web")).await;
-    let refused = settings::restore_entries(&in_use.backend, &saved, false).await;
+    let mut in_use = with_network(false, Some("web")).await.cache.read(ClusterView::clone);
+    let refused = settings::draft_entries(&mut in_use, &saved, false);
     check(refused, Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", "VM db");
-    assert_eq!(in_use.cache.read(|view| view.vms.len()), 1);
+    assert_eq!(in_use.vms.len(), 1);
 
-    let unused = with_network(false, None).await;
-    let notes = settings::restore_entries(&unused.backend, &saved, false).await.unwrap();
-    assert_eq!(notes[0], "restored: network inner");
-    assert!(notes[1].starts_with("restored: VM db"), "{notes:?}");
+    let mut unused = with_network(false, None).await.cache.read(ClusterView::clone);
+    let notes = settings::draft_entries(&mut unused, &saved, false).unwrap();
+    assert_eq!(notes, ["restores network inner"]);
+    assert_eq!(unused.vms.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,6 +93,9 @@ async fn a_vm_whose_network_is_no_longer_encrypted_is_restored_only_stopped_and_
             created_at_ms: 0,
             data_bytes: 0,
             added_bytes: 0,
+            author: None,
+            claim: None,
+            received_at_ms: None,
         },
         sizes: [].into(),
         files: settings::metadata_files(&old, id, spec).unwrap().into(),
@@ -140,7 +125,14 @@ async fn a_vm_whose_network_is_no_longer_encrypted_is_restored_only_stopped_and_
 
     // Neither of these gets the cards of the backup.
     let (target, backup) = (samples::short_name("nas"), saved.backup.id.clone());
-    assert!(!warns(&plain, DiskTask::Open { target, backup }));
+    assert!(!warns(
+        &plain,
+        DiskTask::Open {
+            target,
+            backup,
+            rehearsal: None
+        }
+    ));
     assert!(!warns(&plain, recreate(true, true)));
 }
 
@@ -161,10 +153,11 @@ async fn users_are_restored_only_on_request_or_into_an_unused_cluster() {
         if has_vm {
             made(&cluster, "web").await;
         }
-        let notes = settings::restore_entries(&cluster.backend, &saved, with_users).await;
-        let notes = notes.unwrap();
         cluster.backend.catch_up().await.unwrap();
-        let exists = cluster.cache.read(|view| view.get(&saved[0].key()).is_some());
+        let mut draft = cluster.cache.read(ClusterView::clone);
+        let with_users = restored::restores_users(&draft, with_users);
+        let notes = settings::draft_entries(&mut draft, &saved, with_users).unwrap();
+        let exists = draft.get(&saved[0].key()).is_some();
         assert_eq!(exists, is_restored, "{notes:?}");
         assert_eq!(notes[0].starts_with("skipped user mallory"), !is_restored, "{notes:?}");
     }

@@ -157,6 +157,7 @@ impl<'a> ItemContext<'a> {
                 self.run_interruptible(upgrade::download(self, *host, version)).await
             }
             WorkAction::Upgrade(host) => self.run_interruptible(upgrade::run(self, host.clone())).await,
+            WorkAction::Site(target, action) => task::boxed(super::site::run(self, target, action)).await,
             WorkAction::HostPower(host) => super::power::switch_host(self, host.clone()).await,
             WorkAction::ShutDownCluster {
                 hosts,
@@ -237,16 +238,31 @@ impl<'a> ItemContext<'a> {
         id: OperationId,
         mut decide: impl FnMut(&ClusterView, &HeartbeatAges) -> Result<Transaction, ApiError> + Send,
     ) -> Result<(), ApiError> {
+        self.commit(|view, ages| {
+            (!view.operations.contains_key(&id))
+                .then(|| decide(view, ages))
+                .transpose()
+        })
+        .await
+    }
+
+    /// Commits a change, unless the item must not continue.
+    pub async fn commit(
+        &self,
+        mut decide: impl FnMut(&ClusterView, &HeartbeatAges) -> Result<Option<Transaction>, ApiError> + Send,
+    ) -> Result<(), ApiError> {
         let store = self.backend.with_failpoint(failpoint::ENGINE);
-        let begun = store.change(|view, heartbeat_ages| {
-            if view.operations.contains_key(&id) {
+        let committed = store.change(|view, heartbeat_ages| {
+            let Some(write) = decide(view, heartbeat_ages).transpose() else {
                 return Ok((None, ()));
-            }
+            };
             let guard = self.check_may_continue(view)?;
-            let write = decide(view, heartbeat_ages)?.merge(guard);
-            Ok((Some(write.requested_by(self.backend.requester.as_ref())), ()))
+            Ok((
+                Some(write?.merge(guard).requested_by(self.backend.requester.as_ref())),
+                (),
+            ))
         });
-        begun.await
+        committed.await
     }
 
     /// Shows the steps of another operation until it ends, which it does by its deadline.

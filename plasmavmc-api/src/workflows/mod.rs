@@ -8,6 +8,7 @@ mod guests;
 mod item;
 mod patch;
 mod power;
+mod site;
 mod upgrade;
 
 use std::collections::BTreeSet;

@@ -17,6 +17,12 @@ pub enum BackupError {
     NoBackup(String),
     #[error("{0}")]
     File(String),
+    #[error("in the repository, the VM {0}")]
+    NotOwner(String),
+    #[error(
+        "{0} has claimed a VM at the same time, so nothing was started. Decide which cluster is to run it, and repeat the command there"
+    )]
+    Rival(String),
     #[error("the backup target has not responded for {0} s")]
     Hangs(u64),
     #[error("backup target error: {0}")]

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, Write};
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
-use plasmavmc_types::{Backup, Repository, Retention, ShortName, VmId};
+use plasmavmc_types::{Author, Backup, Claim, ClusterId, Inventory, Repository, Retention, ShortName, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
@@ -26,9 +26,15 @@ pub enum WorkerRequest {
     Open,
     /// Undoes [`Self::Create`], so that another key can be used. Fails if the repository has backups.
     Discard,
-    /// Answered with [`WorkerFrame::Backups`], oldest first.
+    /// Answered with [`WorkerFrame::Inventory`].
     List,
-    /// Answered with [`WorkerFrame::Backups`], [`WorkerFrame::Sizes`], the files and [`WorkerFrame::Done`]. Then the
+    /// Writes these claims unless they are there, and fails if they have a rival before or afterwards.
+    Claim(Vec<Claim>),
+    /// Checks that the repository has all of a backup, and reads back the blocks that are new in it.
+    Verify {
+        id: String,
+    },
+    /// Answered with [`WorkerFrame::Saved`], [`WorkerFrame::Sizes`], the files and [`WorkerFrame::Done`]. Then the
     /// worker answers each [`WorkerFrame::Chunk`] and [`WorkerFrame::Blocks`].
     Read {
         id: String,
@@ -51,6 +57,7 @@ pub enum WorkerRequest {
         ids: Vec<VmId>,
         plan: ShortName,
         keep: Retention,
+        cluster: ClusterId,
     },
     Prune,
     Check {
@@ -65,6 +72,9 @@ pub enum WorkerRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewBackup {
+    pub author: Author,
+    /// All ids that the VM has had. The author has to own each.
+    pub ids: Vec<VmId>,
     pub vm: VmId,
     pub name: String,
     pub plan: Option<ShortName>,
@@ -86,7 +96,7 @@ pub enum WorkerFrame {
     },
     /// The worker is busy, and its target answers.
     Alive,
-    Backups(Vec<Backup>),
+    Inventory(Inventory),
     /// Of the disks, by name.
     Sizes(BTreeMap<String, u64>),
     /// With its content. Files come in the order of their names, and so do disks.

@@ -163,29 +163,43 @@ pub enum BackupCommand {
     /// as the original, and is deleted after one day.
     #[command(after_help = "Examples:\n  plasmavmc backup open web\n  plasmavmc backup open web --backup 1a2b3c4d")]
     Open(BackupSelector),
-    /// Restore the networks, users, backup plans and VMs of a lost cluster into a new one
+    /// Bring the VMs and settings of another cluster here, from its backups (disaster recovery)
     ///
-    /// Add the backup target first, with its key. Existing objects are not replaced, so the command
-    /// is safe to repeat. VMs that were running are started: make sure that the old hosts are
-    /// powered off. Backup plans are disabled until you run 'backup plan enable'.
-    #[command(after_help = "Example:\n  plasmavmc backup restore-cluster --from /mnt/nas/vms --key-file nas.key")]
-    RestoreCluster {
-        /// Add this repository as a backup target first
-        #[arg(long, value_name = "URL", requires = "key_file")]
-        from: Option<String>,
-        /// Name of the backup target in the old cluster [default: the only target, or `backups`]
-        #[arg(short, long, value_name = "NAME")]
-        target: Option<String>,
+    /// First shows how old the state of each VM is, and what cannot be brought. This cluster then
+    /// becomes their owner in the repository, and they start at once, in the order of their
+    /// dependencies. If the old cluster comes back, it pauses them as soon as it reaches the
+    /// repository. Until then they would run twice. The command is safe to repeat.
+    #[command(
+        visible_alias = "restore-cluster",
+        after_help = "Examples:\n  plasmavmc backup take-over --from /srv/restic/vms --key-file far.key --dry-run\n  plasmavmc backup take-over --cluster-is-dead\n  plasmavmc backup take-over --cluster-is-dead --at 2026-03-14T09:00\n  plasmavmc backup take-over web"
+    )]
+    TakeOver(TakeOverArgs),
+    /// Rehearse a take-over: boot copies of the VMs in isolated networks, report, and remove them
+    ///
+    /// The real VMs go on running, here or elsewhere, and the repository is not changed. The copies
+    /// find each other by the names of the originals.
+    #[command(after_help = "Examples:\n  plasmavmc backup rehearse\n  plasmavmc backup rehearse web db --at 6h")]
+    Rehearse(RecoveryArgs),
+    /// Move a VM to another cluster: shut it down, back it up, and release it for 'take-over' there
+    ///
+    /// It never runs in both, and loses nothing. It stays here, stopped and with its disks, until you
+    /// delete it or take it over again.
+    #[command(after_help = "Example:\n  plasmavmc backup hand-over web --target far")]
+    HandOver {
+        /// VM name, vmid or ID
+        #[arg(value_parser = parse_vm)]
+        vm: String,
         #[command(flatten)]
-        access: RepositoryAccessArgs,
-        /// Do not start VMs that have disks
-        #[arg(long)]
-        no_start: bool,
-        /// Restore missing users with their old secrets, single sign-on and the SSH keys for new
-        /// VMs, even if this cluster already has users or VMs
-        #[arg(long)]
-        with_users: bool,
+        target: TargetArg,
+        #[command(flatten)]
+        wait: WaitArgs,
     },
+    /// Undo a take-over or a hand-over: VMs go on here, with the disks that they have here
+    ///
+    /// What they have written in another cluster is not brought back. For that, use 'hand-over'
+    /// there and 'take-over' here.
+    #[command(after_help = "Examples:\n  plasmavmc backup reclaim web\n  plasmavmc backup reclaim --all")]
+    Reclaim(ReclaimArgs),
     /// Delete a backup. The space is freed within two days
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc backup delete 1a2b3c4d")]
     Delete {
@@ -197,6 +211,100 @@ pub enum BackupCommand {
         #[arg(short, long)]
         yes: bool,
     },
+}
+
+/// What a take-over or a rehearsal brings.
+#[derive(Debug, Args)]
+pub struct RecoveryArgs {
+    /// Only these VMs, and their networks [default: all]
+    #[arg(value_name = "VM")]
+    pub vms: Vec<String>,
+    /// Leave this VM out (repeatable)
+    #[arg(long, value_name = "VM")]
+    pub except: Vec<String>,
+    /// Use the last backups before this local time, such as 2026-03-14T09:00, or this long ago, such as 6h
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+    pub at: Option<u64>,
+    /// If several clusters write to the repository: the one with this host
+    #[arg(long, value_name = "HOST")]
+    pub of_host: Option<String>,
+    /// Only show what would be done
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub target: TargetArg,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct TakeOverArgs {
+    #[command(flatten)]
+    pub which: RecoveryArgs,
+    /// Confirm that the VMs no longer run in their old cluster. Not needed after a hand-over
+    #[arg(long)]
+    pub cluster_is_dead: bool,
+    /// Do not start the VMs
+    #[arg(long)]
+    pub no_start: bool,
+    /// Copy the disks of each VM before it starts. Use this if the link to the repository is slow
+    #[arg(long)]
+    pub copy_first: bool,
+    /// Restore missing users with their old secrets, single sign-on and the SSH keys for new
+    /// VMs, even if this cluster already has users or VMs
+    #[arg(long, conflicts_with = "vms")]
+    pub with_users: bool,
+    /// Permanently delete the snapshot 'undo' of a VM that comes back, if it has one
+    #[arg(long)]
+    pub discard_undo: bool,
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
+    #[arg(short, long)]
+    pub yes: bool,
+    /// Add this repository as a backup target first, named by --target or else `backups`
+    #[arg(long, value_name = "URL", requires = "key_file")]
+    pub from: Option<String>,
+    #[command(flatten)]
+    pub access: RepositoryAccessArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ReclaimArgs {
+    /// VM name, vmid or ID
+    #[arg(value_name = "VM", value_parser = parse_vm, required_unless_present = "all")]
+    pub vms: Vec<String>,
+    /// All VMs that another cluster has taken without a hand-over
+    #[arg(long, conflicts_with = "vms")]
+    pub all: bool,
+    /// Also if another cluster is known to have a newer state of a VM
+    #[arg(long)]
+    pub force: bool,
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub target: TargetArg,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
+
+/// In milliseconds since 1970.
+fn parse_past_time(text: &str) -> Result<u64, String> {
+    let now = jiff::Timestamp::now();
+    let local = || {
+        Some(
+            text.parse::<jiff::civil::DateTime>()
+                .ok()?
+                .to_zoned(jiff::tz::TimeZone::system())
+                .ok()?
+                .timestamp(),
+        )
+    };
+    let ago = || now.checked_sub(humantime::parse_duration(text).ok()?).ok();
+    match text.parse().ok().or_else(local).or_else(ago) {
+        Some(time) if time > now => Err("that time is in the future".to_owned()),
+        Some(time) => Ok(time.as_millisecond().max(1).unsigned_abs()),
+        None => Err("expected a time such as 2026-03-14T09:00, or an age such as 6h".to_owned()),
+    }
 }
 
 #[derive(Debug, Args)]
@@ -297,6 +405,24 @@ pub struct UpdateTargetArgs {
     pub force: bool,
 }
 
+#[derive(Debug, Args)]
+pub struct WatchTargetArgs {
+    /// Backup target name
+    pub name: String,
+    /// Send an alert if the last backup of a VM is older than this
+    #[arg(long, value_name = "TIME", default_value = "30h", value_parser = parse_duration)]
+    pub max_age: Duration,
+    /// Interval between rehearsals. The first one begins now
+    #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration)]
+    pub rehearse_every: Duration,
+    /// Do not rehearse
+    #[arg(long, conflicts_with = "rehearse_every")]
+    pub no_rehearsals: bool,
+    /// Stop watching
+    #[arg(long, conflicts_with_all = ["max_age", "rehearse_every", "no_rehearsals"])]
+    pub off: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum TargetCommand {
     /// Add a backup target: create an encrypted restic repository, or use an existing one
@@ -319,6 +445,13 @@ pub enum TargetCommand {
         after_help = "Examples:\n  plasmavmc backup target update far --upload-limit 15 --off-site\n  plasmavmc backup target update far --url rest:https://vms:secret@far:8000/vms"
     )]
     Update(UpdateTargetArgs),
+    /// Watch the backups that another cluster writes to a target, and rehearse a take-over regularly
+    ///
+    /// An alert is sent when they get old, as when that site is gone, and when a rehearsal fails.
+    #[command(
+        after_help = "Examples:\n  plasmavmc backup target watch home --max-age 30m\n  plasmavmc backup target watch home --off"
+    )]
+    Watch(WatchTargetArgs),
     /// Confirm that you have saved a backup target's key, by entering or piping it
     #[command(after_help = "Example:\n  plasmavmc backup target confirm nas")]
     Confirm {
@@ -360,15 +493,6 @@ pub enum PlanCommand {
     /// List backup plans
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc backup plan list")]
     List,
-    /// Enable a backup plan that 'restore-cluster' has restored
-    ///
-    /// Make sure that the old cluster no longer runs. Two clusters with the same plan delete each
-    /// other's backups.
-    #[command(after_help = "Example:\n  plasmavmc backup plan enable nightly")]
-    Enable {
-        /// Backup plan name
-        name: String,
-    },
     /// Delete a backup plan. Existing backups are kept
     #[command(
         visible_alias = "rm",

@@ -34,7 +34,8 @@ pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backups::{
     BackupCommand, BackupSelector, ImportCommand, ImportFileArgs, ImportedVmArgs, PlanArgs, PlanCommand, ProxmoxArgs,
-    RepositoryAccessArgs, RestoreArgs, SftpArgs, SnapshotCommand, TargetCommand, UpdateTargetArgs,
+    ReclaimArgs, RecoveryArgs, RepositoryAccessArgs, RestoreArgs, SftpArgs, SnapshotCommand, TakeOverArgs,
+    TargetCommand, UpdateTargetArgs, WatchTargetArgs,
 };
 pub use certificate::{AcmeArgs, CertificateCommand};
 pub use cluster::{

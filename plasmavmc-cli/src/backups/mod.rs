@@ -1,19 +1,18 @@
 //! `plasmavmc backup`.
 
 mod files;
+mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::tz::TimeZone;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
     AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupPlan, BackupState, CheckBackupTargetRequest,
     ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
-    EnableBackupPlanRequest, GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation,
-    RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest,
-    UpdateBackupTargetRequest, VmBackup,
+    GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
+    RestoreBackupRequest, StartVmRequest, TestBackupRequest, UpdateBackupTargetRequest, VmBackup,
 };
 use plasmavmc_types::Reason;
 
@@ -27,8 +26,6 @@ use crate::show::{age, backup_states_table, backups_table, now_ms, plans_table, 
 use crate::vms::{confirm, fetch_vm, read_text, snapshots, wait_for_milestone};
 use crate::{password, progress};
 
-/// The name of the target of a cluster that is restored, unless another one is given.
-const DEFAULT_TARGET: &str = "backups";
 /// A temporary VM has this label, with its id as the value.
 const OPENED_BACKUP_LABEL: &str = "backup-open";
 
@@ -65,21 +62,10 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             destination,
         } => files::copy(context, &which, path, destination).await,
         BackupCommand::Open(which) => open_as_temporary_vm(context, &which).await,
-        BackupCommand::RestoreCluster {
-            from,
-            target,
-            access,
-            no_start,
-            with_users,
-        } => {
-            let name = target
-                .or(from.as_ref().map(|_| DEFAULT_TARGET.to_owned()))
-                .unwrap_or_default();
-            if let Some(url) = from {
-                add_target(context, name.clone(), url, access).await?;
-            }
-            restore_cluster(context, name, !no_start, with_users).await
-        }
+        BackupCommand::TakeOver(args) => site::take_over(context, args).await,
+        BackupCommand::Rehearse(args) => site::rehearse(context, args).await,
+        BackupCommand::HandOver { vm, target, wait } => site::hand_over(context, vm, target.target, wait).await,
+        BackupCommand::Reclaim(args) => site::reclaim(context, args).await,
         BackupCommand::Delete { backup, target, yes } => {
             if !yes {
                 confirm(&format!("Permanently delete backup {backup}?"))?;
@@ -270,54 +256,6 @@ fn restored_message(ended: &Operation) -> String {
     format!("restored {}: {}", ended.vm_name, ended.step)
 }
 
-async fn restore_cluster(context: &Context, target: String, starts: bool, with_users: bool) -> Result<(), Failure> {
-    let request = RestoreSettingsRequest {
-        name: target.clone(),
-        with_users,
-    };
-    let answer = context.client.call_slow("restore the settings", request).await?;
-    answer.notes.iter().for_each(|note| context.print_note(note));
-    let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
-    for vm in lost {
-        context.print_note(&format!("skipping VM {}: no backup found in this target", vm.name));
-    }
-    let has_failed = AtomicBool::new(false);
-    let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
-        let (should_run, is_held) = (starts && vm.was_on, has_failed.load(Ordering::Relaxed));
-        if should_run && is_held {
-            context.print_note(&format!(
-                "VM {name} will not be started, because it may depend on a VM whose restore has failed. To start it, \
-                 run: plasmavmc vm start {name}"
-            ));
-        }
-        let request = RestoreBackupRequest {
-            id: vm.backup,
-            target: target.clone(),
-            start: should_run && !is_held,
-            request_id: context.vm_request_id(name),
-            ..RestoreBackupRequest::default()
-        };
-        let restored = match context.client.call_slow(&format!("restore vm {name}"), request).await {
-            Ok(operation) => {
-                progress::wait_or_detach(context, operation, WaitArgs { no_wait: false }, restored_message).await
-            }
-            Err(failure) => Err(failure),
-        };
-        has_failed.fetch_or(restored.is_err(), Ordering::Relaxed);
-        restored
-    };
-    let vms = vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
-    for_each_vm(context, vms, restore).await?;
-    context.print_note("restore complete: the cluster has all objects in the backups that were not skipped");
-    let settings = context.call("list backup plans", GetBackupSettingsRequest {}).await?;
-    for BackupPlan { name, .. } in settings.plans.iter().filter(|plan| plan.is_disabled) {
-        context.print_note(&format!(
-            "backup plan {name} is disabled. Unless this is only a trial, run: plasmavmc backup plan enable {name}"
-        ));
-    }
-    Ok(())
-}
-
 fn read_file(file: &Option<PathBuf>) -> Result<Option<String>, Failure> {
     file.as_deref().map(read_text).transpose()
 }
@@ -349,6 +287,7 @@ async fn update_target(context: &Context, args: UpdateTargetArgs) -> Result<(), 
         is_off_site: args.off_site,
         upload_mbit: args.upload_limit,
         force: args.force,
+        watch: None,
     };
     let target = context.client.call_slow("update the backup target", request).await?;
     context.print_table(&[target], targets_table)
@@ -403,6 +342,7 @@ async fn run_target_command(context: &Context, command: TargetCommand) -> Result
             ));
         }
         TargetCommand::Update(args) => update_target(context, args).await?,
+        TargetCommand::Watch(args) => site::watch(context, args).await?,
         TargetCommand::Confirm { name } => {
             let key = password::read("Enter your saved copy of the key: ")?.trim().to_owned();
             client
@@ -457,7 +397,6 @@ fn plan_from_args(args: PlanArgs) -> BackupPlan {
         keep_yearly: args.keep_yearly,
         test_every_s: if args.no_test { 0 } else { args.test_every.as_secs() },
         parallel: args.parallel,
-        is_disabled: false,
     }
 }
 
@@ -466,11 +405,6 @@ async fn run_plan_command(context: &Context, command: PlanCommand) -> Result<(),
     let settings = match command {
         PlanCommand::Set(args) => client.call("set the backup plan", plan_from_args(args)).await?,
         PlanCommand::List => client.call("list backup plans", GetBackupSettingsRequest {}).await?,
-        PlanCommand::Enable { name } => {
-            client
-                .call("enable the backup plan", EnableBackupPlanRequest { name })
-                .await?
-        }
         PlanCommand::Delete { name } => {
             client
                 .call("delete the backup plan", DeleteBackupPlanRequest { name })

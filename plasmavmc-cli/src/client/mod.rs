@@ -77,7 +77,17 @@ impl Client {
     /// The same for a slow request, such as inspecting a guest. The first reachable server gets all the remaining time,
     /// so that no other server starts the same work.
     pub async fn call_slow<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
-        self.call_within(action, request, TimeoutBudget::AllForFirst).await
+        self.call_slow_within(action, request, self.response_timeout).await
+    }
+
+    pub async fn call_slow_within<Q: UnaryCall>(
+        &self,
+        action: &str,
+        request: Q,
+        timeout: Duration,
+    ) -> Result<Q::Answer, Failure> {
+        self.call_within(action, request, TimeoutBudget::AllForFirst(timeout))
+            .await
     }
 
     async fn call_within<Q: UnaryCall>(
@@ -129,18 +139,22 @@ impl Client {
         attempt: &AttemptFn<'_, '_>,
     ) -> Result<AnyResponse, Failure> {
         let started = Instant::now();
+        let timeout = match budget {
+            TimeoutBudget::Shared => self.response_timeout,
+            TimeoutBudget::AllForFirst(timeout) => timeout,
+        };
         let mut unanswered_by = None;
         loop {
             let mut tried = Vec::new();
             for nth in 0..self.servers.len() {
                 let index = (self.preferred.load(Ordering::Relaxed) + nth) % self.servers.len();
-                let left = self.response_timeout.saturating_sub(started.elapsed());
+                let left = timeout.saturating_sub(started.elapsed());
                 if left.is_zero() && nth > 0 {
                     break;
                 }
                 let share = match budget {
                     TimeoutBudget::Shared => left / u32::try_from(self.servers.len() - nth).unwrap_or(1),
-                    TimeoutBudget::AllForFirst => left,
+                    TimeoutBudget::AllForFirst(_) => left,
                 };
                 let server = &self.servers[index];
                 match try_server(server, share, attempt).await {
@@ -161,7 +175,7 @@ impl Client {
                     }
                 }
             }
-            let left = self.response_timeout.saturating_sub(started.elapsed());
+            let left = timeout.saturating_sub(started.elapsed());
             match retry_delay(&tried, started.elapsed()).filter(|pause| *pause < left) {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => {
@@ -197,7 +211,7 @@ fn refused_repeat(action: &str, status: &Status, first: &Server) -> Failure {
 #[derive(Clone, Copy)]
 enum TimeoutBudget {
     Shared,
-    AllForFirst,
+    AllForFirst(Duration),
 }
 
 type AnyResponse = Box<dyn Any>;

@@ -78,6 +78,15 @@ fn templates(reason: Reason) -> &'static [&'static str] {
 
 fn access_templates(reason: Reason) -> &'static [&'static str] {
     match reason {
+        Reason::OwnerMayRun => &[
+            "in the other cluster: plasmavmc backup hand-over {vm}",
+            "if that cluster is down, add --cluster-is-dead",
+            "to only try it: plasmavmc backup rehearse",
+        ],
+        Reason::VmTransferred => &[
+            "to get it back with its newest data: plasmavmc backup take-over {vm}",
+            "to go on with the disks here: plasmavmc backup reclaim {vm}",
+        ],
         Reason::NotInACluster => &[
             "create a cluster: plasmavmc cluster init",
             "or join one: plasmavmc cluster join INVITATION",

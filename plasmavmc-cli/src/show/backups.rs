@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_proto::api::{BackupCoverage, BackupFile, BackupPlan, BackupState, BackupTarget, Snapshot, VmBackup};
+use plasmavmc_proto::api::{
+    BackupCoverage, BackupFile, BackupPlan, BackupState, BackupTarget, Snapshot, TakeOverPlan, VmBackup,
+};
 
 use super::age::{age, format_timestamp};
 use super::images::format_bytes;
@@ -87,8 +89,55 @@ pub fn backup_states_table(states: &[BackupState], colours: bool, now_ms: u64) -
                 ago(state.booted_at_ms)
             }
         })
-        .column("PROBLEM", |state| Cell::to_styled_cell(&state.problem, CellStyle::Bad))
+        .column("PROBLEM", |state| match state.transfer.as_str() {
+            "" => Cell::to_styled_cell(&state.problem, CellStyle::Bad),
+            _ => Cell::to_styled_cell(&state.transfer, CellStyle::Warning),
+        })
         .render_or_placeholder(colours, "no VM has disks")
+}
+
+pub fn take_over_text(plan: &TakeOverPlan, colours: bool, now_ms: u64) -> String {
+    let table = Table::new(&plan.vms)
+        .column("VM", |vm| &vm.name)
+        .column("BACKUP", |vm| {
+            if vm.backup.is_empty() {
+                "no disks"
+            } else {
+                short_id(&vm.backup)
+            }
+        })
+        .column("STATE OF", |vm| format_timestamp(vm.backup_at_ms))
+        .column("AGE", |vm| {
+            if vm.backup.is_empty() {
+                String::new()
+            } else {
+                age(now_ms, vm.backup_at_ms)
+            }
+        })
+        .column("STARTS", |vm| if vm.starts { "yes" } else { "no" })
+        .column("MAY STILL RUN IN", |vm| {
+            Cell::to_styled_cell(&vm.runs_in, CellStyle::Warning)
+        })
+        .render_or_placeholder(colours, "no VM has to be restored");
+    let of_vms = plan.vms.iter().flat_map(|vm| {
+        let problem = (!vm.problem.is_empty()).then(|| format!("{} cannot be restored: {}", vm.name, vm.problem));
+        vm.notes
+            .iter()
+            .map(|note| format!("{}: {note}", vm.name))
+            .chain(problem)
+    });
+    // A repository has supplied parts of them.
+    let notes = plan
+        .notes
+        .iter()
+        .cloned()
+        .chain(of_vms)
+        .map(|note| format!("\n- {}", note.replace(char::is_control, " ")));
+    format!(
+        "From the backups of {}:\n{table}{}",
+        plan.source,
+        String::from_iter(notes)
+    )
 }
 
 pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
@@ -99,6 +148,7 @@ pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
             let modes = [
                 target.is_append_only.then(|| "append-only".to_owned()),
                 target.is_off_site.then(|| "off-site".to_owned()),
+                target.watch.map(|_| "watched".to_owned()),
                 (target.upload_mbit > 0).then(|| format!("up to {} Mbit/s", target.upload_mbit)),
             ];
             Vec::from_iter(modes.into_iter().flatten()).join(", ")
@@ -106,6 +156,13 @@ pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
         .column("KEY SAVED", |target| match target.is_key_confirmed {
             true => Cell::to_styled_cell("confirmed", CellStyle::Good),
             false => Cell::to_styled_cell("not confirmed", CellStyle::Bad),
+        })
+        .column("REHEARSAL", |target| {
+            match (target.rehearsed_at_ms, target.rehearsal_failure.is_empty()) {
+                (0, _) => String::new(),
+                (at_ms, true) => format!("passed {}", format_timestamp(at_ms)),
+                (at_ms, false) => format!("failed {}", format_timestamp(at_ms)),
+            }
         })
         .column("PROBLEM", |target| {
             Cell::to_styled_cell(&target.problem, CellStyle::Bad)
@@ -117,10 +174,6 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
     let time = |seconds| humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string();
     Table::new(plans)
         .column("NAME", |plan| &plan.name)
-        .column("STATE", |plan| match plan.is_disabled {
-            true => Cell::to_styled_cell("disabled", CellStyle::Warning),
-            false => "enabled".to_owned().into(),
-        })
         .column("TARGET", |plan| &plan.target)
         .column("VMS", |plan| {
             let labels = plan.labels.iter().map(|(key, value)| format!("{key}={value}"));

@@ -32,7 +32,8 @@ use crate::failure::Failure;
 pub use access::{limits_text, role_name, tokens_table, users_table};
 pub use age::{age, format_duration_ms, format_timestamp};
 pub use backups::{
-    backup_files_table, backup_states_table, backups_table, plans_table, short_id, snapshots_table, targets_table,
+    backup_files_table, backup_states_table, backups_table, plans_table, short_id, snapshots_table, take_over_text,
+    targets_table,
 };
 pub use cluster::{host_loss_table, members_table, status_text, timings_table};
 pub use event::event_line;

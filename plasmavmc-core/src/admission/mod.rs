@@ -15,6 +15,7 @@ mod host_access;
 mod limited;
 mod nics;
 pub mod references;
+pub mod stand_ins;
 pub mod subnets;
 
 pub(crate) use disks::check_existing_disks;

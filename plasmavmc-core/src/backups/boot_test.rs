@@ -2,10 +2,13 @@
 //!
 //! Must never: say that a guest has booted, or has not, unless something has checked that.
 
-use plasmavmc_types::{AgentHealth, AgentPolicy, Backup, Consistency, ObservedState, PauseCause, VmId};
+use plasmavmc_types::{
+    AgentHealth, AgentPolicy, BackupManifest, Consistency, ObservedState, PauseCause, ReadyCondition, VmId,
+};
 
 use crate::view::ClusterView;
 
+const AGENT_FILE: &str = "guest-agent";
 /// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT_MS: u64 = 900_000;
 /// How long a guest is watched that is not expected to answer.
@@ -23,16 +26,21 @@ impl Evidence {
         match self {
             Self::Ready => "boots: the readiness check passed",
             Self::Agent => "boots: the guest agent responded",
-            Self::OnlyStarted => "starts. Whether its system boots was not checked, because it has no guest agent",
+            Self::OnlyStarted => {
+                "starts. Whether its system boots was not checked, because it is not known to have a guest agent"
+            }
         }
     }
 }
 
-/// Whether the guest of a backup is known to have an agent.
-pub fn has_seen_agent(view: &ClusterView, backup: &Backup) -> bool {
-    let status = view.vms.get(&backup.vm).and_then(|vm| vm.current_status());
-    backup.consistency == Consistency::Frozen.as_str()
-        || status.is_some_and(|it| it.value.agent == AgentHealth::Responding)
+/// The file that a backup has if its guest agent was responding. Another cluster has no other way to know.
+pub fn agent_file(view: &ClusterView, vm: VmId) -> Option<(String, Vec<u8>)> {
+    let status = view.vms.get(&vm)?.current_status()?;
+    (status.value.agent == AgentHealth::Responding).then(|| (AGENT_FILE.to_owned(), b"responding\n".to_vec()))
+}
+
+pub fn has_seen_agent(saved: &BackupManifest) -> bool {
+    saved.backup.consistency == Consistency::Frozen.as_str() || saved.files.contains_key(AGENT_FILE)
 }
 
 /// What a VM has shown that was started `waited_ms` ago, or why it has failed. `None`: nothing yet.
@@ -41,6 +49,7 @@ pub fn outcome(
     copy: VmId,
     has_seen_agent: bool,
     waited_ms: u64,
+    now_ms: u64,
 ) -> Option<Result<Evidence, String>> {
     let Some((vm, record)) = view
         .vms
@@ -54,7 +63,9 @@ pub fn outcome(
         return Some(Err(why));
     }
     let spec = record.spec();
-    let answers = spec.agent == AgentPolicy::Required || spec.agent == AgentPolicy::Optional && has_seen_agent;
+    let answers = spec.agent == AgentPolicy::Required
+        || spec.agent == AgentPolicy::Optional && has_seen_agent
+        || matches!(spec.ready_when, Some(ReadyCondition::Port(_)));
     let found = vm
         .current_status()
         .map(|it| &it.value)
@@ -66,7 +77,9 @@ pub fn outcome(
             ObservedState::Stopped if !vm.is_desired_on() => Some(Err("the guest has powered off".to_owned())),
             _ if spec.ready_when.is_some() && status.ready_since_ms.is_some() => Some(Ok(Evidence::Ready)),
             _ if status.agent == AgentHealth::Responding => spec.ready_when.is_none().then_some(Ok(Evidence::Agent)),
-            ObservedState::Running if !answers && waited_ms >= WATCH_MS => Some(Ok(Evidence::OnlyStarted)),
+            ObservedState::Running if !answers && waited_ms.min(now_ms.abs_diff(status.since_ms)) >= WATCH_MS => {
+                Some(Ok(Evidence::OnlyStarted))
+            }
             _ => None,
         });
     found.or_else(|| {
@@ -98,7 +111,8 @@ mod tests {
                 .with_custom_vm(1, |fields| fields.agent = agent)
                 .with_placement(1, 1)
                 .with_vm_state(1, ObservedState::Running);
-            let after = |waited_ms| outcome(&cluster.view, vm_id(1), has_seen_agent, waited_ms).map(Result::ok);
+            let after =
+                |waited_ms| outcome(&cluster.view, vm_id(1), has_seen_agent, waited_ms, u64::MAX).map(Result::ok);
             assert_eq!([0, WATCH_MS, BOOT_TIMEOUT_MS].map(after), expected, "{agent:?}");
         }
     }

@@ -22,6 +22,7 @@ pub fn postpones_expiry(view: &ClusterView, target: &ShortName) -> bool {
     let reads = |task: &Task| match task {
         Task::Disks { work, .. } => !matches!(work, DiskTask::Backup { .. }) && work.backup_target() == Some(target),
         Task::Repository { target: checked, .. } => checked == target,
+        Task::Workflow(workflow) => workflow.kind.is_between_sites(),
         _ => false,
     };
     let undone = view.vms.values().filter_map(|vm| {

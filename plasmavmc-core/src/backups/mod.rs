@@ -2,16 +2,20 @@
 
 pub mod boot_test;
 pub mod live_restore;
+pub mod rehearsal;
 pub mod restored;
 pub mod schedule;
+pub mod take_over;
 pub mod targets;
+pub mod transfer;
+pub mod watch;
 
 use std::cmp::Reverse;
 use std::num::NonZeroU64;
 
 use plasmavmc_types::{
     BackupFailure, BackupPlan, BackupState, BackupTarget, Code, Disk, DiskTask, HostId, LastBackup, Operation,
-    OperationId, Reason, RepositoryTask, ShortName, Task, VmId, VmName, VmRecord,
+    OperationError, OperationId, Reason, RepositoryTask, ShortName, Task, VmId, VmName, VmRecord, WorkAction,
 };
 
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
@@ -50,7 +54,11 @@ pub fn has_data_to_back_up(record: &VmRecord) -> bool {
 
 /// The temporary VMs that this host has to delete.
 pub fn expired_temporary_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
-    let is_here = |record: &&VmRecord| view.vms.get(&record.id()).is_some_and(|vm| vm.involves_host(host));
+    let is_here = |record: &&VmRecord| {
+        view.vms.get(&record.id()).is_some_and(|vm| {
+            vm.involves_host(host) || vm.host().is_none() && snapshots::is_first_online_host(view, host)
+        })
+    };
     let expired = view
         .vm_records()
         .filter(|record| is_temporary_vm_expired(view, record, now_ms));
@@ -62,7 +70,7 @@ fn is_temporary_vm_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -
     let has_ended = view.operations.get(&job).is_none_or(|job| job.value.is_finished());
     let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
     !record.is_deleted()
-        && (has_ended && has_temporary_label(record, RESTORE_TEST_LABEL)
+        && (has_ended && has_temporary_label(record, RESTORE_TEST_LABEL) && !rehearsal::needs_vm(view, record.id())
             || is_old && has_temporary_label(record, OPENED_BACKUP_LABEL))
 }
 
@@ -76,6 +84,7 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             .replaced
             .filter(|_| !record.is_deleted());
         let text = if is_temporary_vm_expired(view, record, earlier_ms)
+            && !snapshots::is_changing_sites(view, vm)
             && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms)
         {
             format!("temporary VM {name} has expired, and its host has not deleted it: force-delete the VM")
@@ -92,12 +101,12 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     view.vm_records().filter_map(leftover).collect()
 }
 
-/// The enabled plans of a VM, with their names. Each makes and keeps its own backups.
+/// The plans of a VM, with their names. Each makes and keeps its own backups.
 pub fn plans_for_vm<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortName, &'a BackupPlan)> {
-    let is_saved = has_data_to_back_up(record);
+    let is_saved = has_data_to_back_up(record) && transfer::state(view, record.id()).is_none();
     let plans = view.backup_plans.iter().map(|(name, plan)| (name, &plan.value));
     plans
-        .filter(|(_, plan)| is_saved && !plan.is_disabled && plan.covers_vm(record.id(), record.spec()))
+        .filter(|(_, plan)| is_saved && plan.covers_vm(record.id(), record.spec()))
         .collect()
 }
 
@@ -218,16 +227,25 @@ pub fn upload_bytes_per_s(view: &ClusterView, name: &ShortName) -> Option<NonZer
 
 /// Whether a job reads or writes a target.
 pub fn is_target_in_use(view: &ClusterView, name: &ShortName) -> bool {
-    unfinished_tasks(view).any(|task| match task {
+    unfinished_tasks(view).any(|task| uses_target(task, name))
+}
+
+fn uses_target(task: &Task, name: &ShortName) -> bool {
+    match task {
         Task::Disks { work, .. } => work.backup_target() == Some(name),
         Task::Repository { target, .. } => target == name,
+        Task::Workflow(workflow) => workflow
+            .items
+            .iter()
+            .any(|item| matches!(&item.action, WorkAction::Site(target, _) if target == name)),
         _ => false,
-    })
+    }
 }
 
 /// The backup problems to report, by subject.
 pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let mut found = cleanup_problems(view, now_ms);
+    found.extend(transfer::problems(view));
     let mut add =
         |subject: String, delay_ms: u64, text: String| drop(found.insert(subject, Problem::with_delay(delay_ms, text)));
     for (name, target) in &view.backup_targets {
@@ -238,20 +256,16 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             );
             add(format!("key {name}"), LONG_DELAY_MS, text);
         }
-        if !target.value.problem.is_empty() {
-            let text = format!("backup target {name}: {}", target.value.problem);
-            add(format!("target {name}"), LONG_DELAY_MS, text);
+        for (kind, delay_ms, text) in own_problems(&target.value) {
+            add(
+                format!("{kind} {name}"),
+                delay_ms,
+                format!("backup target {name}: {text}"),
+            );
         }
     }
     for (name, plan) in &view.backup_plans {
-        if plan.value.is_disabled {
-            let text = format!(
-                "backup plan {name} is disabled, so it backs up nothing. Enable it, unless another cluster still \
-                 backs up the same VMs to {}",
-                plan.value.target
-            );
-            add(format!("plan {name}"), LONG_DELAY_MS, text);
-        } else if let Some(why) = selector_problem(view, &plan.value) {
+        if let Some(why) = selector_problem(view, &plan.value) {
             let text = format!("backup plan {name} {why}: change the plan, or delete it");
             add(format!("plan {name}"), SHORT_DELAY_MS, text);
         }
@@ -294,12 +308,42 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     found
 }
 
-/// Why a target is not in order: its last pruning or check has failed, or the last backup of a VM.
+/// What is wrong with a target itself: the kind, the delay of the alert, and the text.
+fn own_problems(target: &BackupTarget) -> impl Iterator<Item = (&'static str, u64, String)> {
+    let rehearsal = target
+        .rehearsal
+        .as_ref()
+        .and_then(|it| it.failure.as_ref())
+        .filter(|_| target.watch.is_some());
+    let all = [
+        (
+            "target",
+            LONG_DELAY_MS,
+            Some(target.problem.clone()).filter(|it| !it.is_empty()),
+        ),
+        ("unreachable", LONG_DELAY_MS, target.unreachable.clone()),
+        ("watch", 0, target.watch.as_ref().and_then(|it| it.overdue.clone())),
+        (
+            "rehearsal",
+            SHORT_DELAY_MS,
+            rehearsal.map(|why| format!("its last rehearsal did not pass: {why}")),
+        ),
+    ];
+    all.into_iter()
+        .filter_map(|(kind, delay_ms, text)| Some((kind, delay_ms, text?)))
+}
+
+fn format_minutes(ms: u64) -> String {
+    format!("{} h {} min", ms / 3_600_000, ms / 60_000 % 60)
+}
+
+/// Why a target is not in order: for a reason of its own, or because the last planned backup of a VM has failed.
 pub fn target_problem(view: &ClusterView, name: &ShortName, target: &BackupTarget) -> Option<String> {
-    if !target.problem.is_empty() {
-        return Some(target.problem.clone());
+    if let Some((.., text)) = own_problems(target).next() {
+        return Some(text);
     }
-    let mut records = view.vm_records().filter(|record| has_data_to_back_up(record));
+    let is_planned = |record: &&VmRecord| plans_for_vm(view, record).iter().any(|(_, plan)| plan.target == *name);
+    let mut records = view.vm_records().filter(is_planned);
     records.find_map(|record| {
         let failure = backup_state(view, record.id(), name).failure?;
         Some(format!(
@@ -341,14 +385,8 @@ fn overdue_message(
     let is_late =
         |since_ms: u64| now_ms.saturating_sub(since_ms) > interval_ms.saturating_add(interval_ms.min(OVERDUE_GRACE_MS));
     if let Some(last_ms) = last_backup_ms(name, state, now_ms) {
-        let minutes = now_ms.saturating_sub(last_ms) / 60_000;
-        return is_late(last_ms).then(|| {
-            format!(
-                "The last backup of plan {name} was {} h {} min ago",
-                minutes / 60,
-                minutes % 60
-            )
-        });
+        let age = format_minutes(now_ms.saturating_sub(last_ms));
+        return is_late(last_ms).then(|| format!("The last backup of plan {name} was {age} ago"));
     }
     // A VM gets its disks at its first start. An old VM may have come into the plan just now.
     let has_data = view.vms.get(&record.id()).is_some_and(|vm| vm.has_volumes());
@@ -416,10 +454,9 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
             *vms += 1;
         }
     };
-    for record in view
-        .vm_records()
-        .filter(|record| has_data_to_back_up(record) && sees(record.id()))
-    {
+    for record in view.vm_records().filter(|record| {
+        has_data_to_back_up(record) && sees(record.id()) && transfer::state(view, record.id()).is_none()
+    }) {
         let mut states = snapshots::restore_points(view, record.id()).backups;
         states.retain(|target, _| view.backup_targets.contains_key(target));
         let last = states
@@ -484,13 +521,22 @@ pub fn record_target_success(view: &ClusterView, name: &ShortName, work: Reposit
 }
 
 /// Returns the transaction that records a job's failure.
-pub fn record_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool, now_ms: u64) -> Transaction {
+pub fn record_failure(view: &ClusterView, task: &Task, error: &OperationError, now_ms: u64) -> Transaction {
+    let (text, is_damage) = (error.message.as_str(), error.is(Reason::RepositoryDamaged));
     let failure = Some(BackupFailure {
         at_ms: now_ms,
         text: text.to_owned(),
     });
     match task {
         Task::Disks { vm, work, .. } => match work {
+            DiskTask::Backup { target, .. } if error.is(Reason::NotOwner) => {
+                transfer::record_loss(view, *vm, target, text).unwrap_or_else(|| {
+                    let text = format!("{text}. If it no longer runs there, reclaim it in this target");
+                    edit_backup_state(view, *vm, target, |it| {
+                        it.failure = Some(BackupFailure { at_ms: now_ms, text })
+                    })
+                })
+            }
             DiskTask::Backup { target, .. } => edit_backup_state(view, *vm, target, |it| it.failure = failure),
             DiskTask::Test { target } => edit_backup_state(view, *vm, target, |it| it.test_failure = failure),
             _ => Transaction::new(),

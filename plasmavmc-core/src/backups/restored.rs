@@ -43,6 +43,8 @@ pub enum RestoreMode {
     Test,
     /// A VM without a network, from which people copy files.
     Open,
+    /// A VM in the networks of this rehearsal.
+    Rehearsal(OperationId),
 }
 
 /// A specification that fits this cluster, and what had to change for that.
@@ -71,11 +73,17 @@ pub fn adapt_spec(
         match mode {
             RestoreMode::Test => isolate_temporary_vm(fields, vm, RESTORE_TEST_LABEL),
             RestoreMode::Open => isolate_temporary_vm(fields, vm, OPENED_BACKUP_LABEL),
+            RestoreMode::Rehearsal(id) => {
+                let nics = std::mem::take(&mut fields.nics);
+                isolate_temporary_vm(fields, vm, RESTORE_TEST_LABEL);
+                fields.nics = nics;
+                super::rehearsal::connect(view, id, old, fields, &mut notes);
+            }
             RestoreMode::Original | RestoreMode::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
         drop_unavailable_devices(view, fields, (vm, mode), &mut notes);
-        adapt_nics(view, fields, mode, &mut notes);
+        adapt_nics(view, fields, vm, mode, &mut notes);
         for flag in fields.cpu.flags.extract_if(.., |flag| !flag.is_known()) {
             notes.push(format!("the unknown CPU flag {flag} was removed"));
         }
@@ -115,7 +123,11 @@ fn adapt_disks(
     notes: &mut Vec<String>,
 ) {
     fields.disks.retain(|disk| {
-        let stays = saved.contains(disk.name.as_str()) || mode == RestoreMode::Original && disk.own_volume().is_none();
+        // A forged backup may list a file or a device of the host among its disks.
+        let stays = match disk.own_volume() {
+            Some(_) => saved.contains(disk.name.as_str()),
+            None => mode == RestoreMode::Original,
+        };
         if !stays {
             notes.push(format!("disk {} is not in the backup and is skipped", disk.name));
         }
@@ -222,7 +234,7 @@ fn drop_unavailable_devices(
 }
 
 /// The original keeps its cards, so that a network that is not set up yet does not cost it its MAC address.
-fn adapt_nics(view: &ClusterView, fields: &mut VmSpecFields, mode: RestoreMode, notes: &mut Vec<String>) {
+fn adapt_nics(view: &ClusterView, fields: &mut VmSpecFields, vm: VmId, mode: RestoreMode, notes: &mut Vec<String>) {
     for nic in fields
         .nics
         .extract_if(.., |nic| mode == RestoreMode::Copy && !view.can_connect_anywhere(nic))
@@ -233,6 +245,22 @@ fn adapt_nics(view: &ClusterView, fields: &mut VmSpecFields, mode: RestoreMode, 
         ));
     }
     for nic in &mut fields.nics {
+        let is_unavailable = |it: &NetworkAddress| {
+            let fits = |network: &Network| {
+                network
+                    .as_private()
+                    .is_some_and(|private| private.check_address(it.address).is_none())
+            };
+            view.addresses.get(it).is_some_and(|owner| owner.value != vm)
+                || view.networks.get(&it.network).is_some_and(|it| !fits(&it.value))
+        };
+        if let Some(old) = nic.reserved_address().filter(is_unavailable) {
+            nic.address = None;
+            notes.push(format!(
+                "network card {} gets another address, because {old} is not available",
+                nic.name
+            ));
+        }
         let taken: Vec<_> = nic
             .shared_addresses()
             .filter(|it| view.addresses.contains_key(it))
@@ -282,6 +310,10 @@ fn isolate_temporary_vm(fields: &mut VmSpecFields, vm: VmId, label: &str) {
 }
 
 fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut Vec<String>) {
+    if view.hosts.len() == 1 && !fields.affinity.apart_from.is_empty() {
+        fields.affinity.apart_from.clear();
+        notes.push("the rule that keeps it apart from other VMs is dropped, because there is only one host".to_owned());
+    }
     for hosts in [&mut fields.affinity.hosts, &mut fields.affinity.prefer_hosts] {
         let gone = hosts.extract_if(.., |host| view.host_named(host.as_str()).is_none());
         notes.extend(gone.map(|host| format!("the affinity rule for host {host} is dropped: host not found")));
@@ -582,10 +614,10 @@ pub fn check_stays_encrypted(view: &ClusterView, entries: &[Entry]) -> Result<()
     Ok(())
 }
 
-/// Whether nobody uses this cluster yet, so that nobody was locked out of it. A lack of users alone does not show that:
-/// the only one may have been removed.
-pub fn is_unused_cluster(view: &ClusterView) -> bool {
-    view.users.is_empty() && view.vms.is_empty()
+/// Unasked, users are restored only if nobody uses this cluster yet, so that nobody was locked out of it. A lack of users
+/// alone does not show that: the only one may have been removed.
+pub fn restores_users(view: &ClusterView, is_requested: bool) -> bool {
+    is_requested || view.users.is_empty() && view.vms.is_empty()
 }
 
 /// Sorts the settings of a cluster into the order in which they are restored.

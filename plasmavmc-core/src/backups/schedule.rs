@@ -11,8 +11,9 @@ use plasmavmc_types::{
 
 use super::{
     DAY_MS, WEEK_MS, backup_state, disk_task, is_prune_running, is_target_in_use, last_backup_ms, plans_for_vm,
+    uses_target,
 };
-use crate::disks::role;
+use crate::replicas::ReplicaSet;
 use crate::snapshots::seals::SealPurpose;
 use crate::snapshots::{self, VmDisks};
 use crate::view::ClusterView;
@@ -21,10 +22,10 @@ use crate::view::ClusterView;
 const RETRY_DELAY_MS: u64 = 10 * 60_000;
 /// How long after a backup the next one waits for merges.
 const MERGE_GAP_MS: u64 = 3_600_000;
-/// How long new backups wait each day for the running ones to end, while their target is due for maintenance. The time
+/// How long new backups wait each day for the running ones to end, while their target is due for pruning. The time
 /// grows by an hour for each day without success.
-const MIN_MAINTENANCE_GAP_MS: u64 = 10 * 60_000;
-const MAX_MAINTENANCE_GAP_MS: u64 = 6 * 3_600_000;
+const MIN_PRUNE_GAP_MS: u64 = 10 * 60_000;
+const MAX_PRUNE_GAP_MS: u64 = 6 * 3_600_000;
 
 /// When the latest backup of a plan became due. `utc_offset_s` is that of its time zone.
 pub(super) fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
@@ -66,7 +67,14 @@ fn is_backup(job: &Operation) -> bool {
 
 /// Why the next planned backup of a VM has to wait.
 pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_ms: u64) -> Option<String> {
-    let is_at_work = |host: &HostId| view.open_session_epoch(*host).is_some() && role(view, vm, *host).is_some();
+    if snapshots::is_changing_sites(view, vm) {
+        return Some("the VM is being moved between clusters".to_owned());
+    }
+    let has_disks = |host| {
+        view.vms.get(&vm).is_some_and(|it| it.host() == Some(host))
+            || ReplicaSet::for_vm(view, vm).is_some_and(|set| set.is_in_sync(host))
+    };
+    let is_at_work = |host: &HostId| view.open_session_epoch(*host).is_some() && has_disks(*host);
     let is_recent =
         |job: &Operation| is_backup(job) && job.vm() == Some(vm) && now_ms.abs_diff(job.updated_at_ms) < MERGE_GAP_MS;
     if let Some(host) = snapshots::restore_points(view, vm)
@@ -80,10 +88,13 @@ pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_
             "it waits until host {host} has merged the disk layers of earlier backups"
         ));
     }
-    let is_gap = due_repository_task(&view.backup_targets.get(target)?.value, now_ms).is_some_and(|(_, late_ms)| {
-        late_ms % DAY_MS < (MIN_MAINTENANCE_GAP_MS + late_ms / 24).min(MAX_MAINTENANCE_GAP_MS)
+    let is_gap = prune_delay_ms(&view.backup_targets.get(target)?.value, now_ms).is_some_and(|late_ms| {
+        let gap_ms = (MIN_PRUNE_GAP_MS + late_ms / 24).min(MAX_PRUNE_GAP_MS);
+        // A job that has taken longer than that is not likely to end in it.
+        let is_long = |job: &Operation| uses_target(&job.task, target) && now_ms.abs_diff(job.created_at_ms) > gap_ms;
+        late_ms % DAY_MS < gap_ms && !view.unfinished_operations().any(is_long)
     });
-    (is_gap || is_prune_running(view, target)).then(|| "it waits for the pruning or the check of its target".to_owned())
+    (is_gap || is_prune_running(view, target)).then(|| "it waits for the pruning of its target".to_owned())
 }
 
 /// Why a backup that is due has not ended, if nothing has failed.
@@ -144,31 +155,31 @@ pub fn next_due_task(
     due_maintenance(view, host, now_ms).or(first.map(|(_, task)| task))
 }
 
-/// A target is pruned once a day, and checked once a week. Also returns for how long that has been due.
-fn due_repository_task(target: &BackupTarget, now_ms: u64) -> Option<(RepositoryTask, u64)> {
-    let due = |work, last_ms: u64, interval_ms| Some((work, now_ms.abs_diff(last_ms).checked_sub(interval_ms)?));
-    due(RepositoryTask::Prune, target.pruned_at_ms, DAY_MS)
+/// For how long the daily pruning has been due.
+fn prune_delay_ms(target: &BackupTarget, now_ms: u64) -> Option<u64> {
+    now_ms
+        .abs_diff(target.pruned_at_ms)
+        .checked_sub(DAY_MS)
         .filter(|_| !target.is_append_only)
-        .or_else(|| due(RepositoryTask::WeeklyCheck, target.checked_at_ms.unwrap_or(0), WEEK_MS))
 }
 
+/// The first online host prunes each target once a day, and checks it once a week. Backups go on during a check.
 pub(super) fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
     let mut targets = view
         .backup_targets
         .iter()
         .filter(|_| snapshots::is_first_online_host(view, host));
-    // While all its plans are disabled, a target may still belong to the cluster that they were restored from.
-    let is_dormant = |name: &ShortName| {
-        let mut plans = view
-            .backup_plans
-            .values()
-            .filter(|plan| plan.value.target == *name)
-            .peekable();
-        plans.peek().is_some() && plans.all(|plan| plan.value.is_disabled)
-    };
-    targets.find_map(|(name, target)| {
-        let (work, _) = due_repository_task(&target.value, now_ms)?;
-        let target = name.clone();
-        (!is_target_in_use(view, name) && !is_dormant(name)).then_some(Task::Repository { target, work })
+    targets.find_map(|(name, stored)| {
+        let is_maintenance = |job: &Operation| matches!(&job.task, Task::Repository { target, .. } if target == name);
+        let work = if prune_delay_ms(&stored.value, now_ms).is_some() {
+            (!is_target_in_use(view, name)).then_some(RepositoryTask::Prune)?
+        } else {
+            let is_due = now_ms.abs_diff(stored.value.checked_at_ms.unwrap_or(0)) >= WEEK_MS;
+            (is_due && !view.unfinished_operations().any(is_maintenance)).then_some(RepositoryTask::WeeklyCheck)?
+        };
+        Some(Task::Repository {
+            target: name.clone(),
+            work,
+        })
     })
 }

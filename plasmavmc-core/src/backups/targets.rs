@@ -3,7 +3,7 @@
 use plasmavmc_types::{BackupPlan, BackupTarget, Reason, ShortName};
 
 use super::{edit_target, is_target_in_use, live_restore};
-use crate::stored::{Entry, Key};
+use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::{Rejection, rejection};
@@ -53,16 +53,6 @@ fn find_plan<'a>(view: &'a ClusterView, name: &ShortName) -> Result<&'a Stored<B
     let message = format!("backup plan {name} not found");
     let found = view.backup_plans.get(name);
     found.ok_or_else(|| rejection(Reason::PlanNotFound, message))
-}
-
-pub fn enable_plan(view: &ClusterView, name: &ShortName, now_ms: u64) -> Result<Transaction, Rejection> {
-    let stored = find_plan(view, name)?;
-    let mut plan = stored.value.clone();
-    if std::mem::take(&mut plan.is_disabled) {
-        // The first backups are not overdue yet.
-        plan.created_at_ms = Some(now_ms);
-    }
-    Ok(Transaction::new().put_if_revision(stored.revision, Entry::BackupPlan(name.clone(), plan)))
 }
 
 pub fn delete_plan(view: &ClusterView, name: &ShortName) -> Result<Transaction, Rejection> {

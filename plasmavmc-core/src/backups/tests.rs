@@ -28,11 +28,10 @@ pub fn plan() -> BackupPlan {
         keep: Retention::default(),
         test_every_s: NonZeroU64::new(7 * DAY_MS / 1000),
         parallel: std::num::NonZeroU32::MIN,
-        is_disabled: false,
     }
 }
 
-fn backed_up(created_at_ms: u64) -> BackupState {
+pub fn backed_up(created_at_ms: u64) -> BackupState {
     let (id, job) = (created_at_ms.to_string(), operation_id(1));
     BackupState {
         last: Some(LastBackup {
@@ -66,7 +65,7 @@ pub fn target() -> BackupTarget {
     }
 }
 
-fn planned() -> Cluster {
+pub fn planned() -> Cluster {
     let mut cluster = with_disk(with_disk(Cluster::with_hosts(2), 1, 1), 2, 1);
     cluster.view.put(Entry::BackupTarget(name("nas"), target()), 1);
     cluster.view.put(Entry::BackupPlan(name("nightly"), plan()), 1);
@@ -120,9 +119,19 @@ fn a_host_backs_up_its_own_vms_oldest_first_and_within_the_limit() {
         (next(&cluster, 1).as_deref(), next(&cluster, 2)),
         (Some("VM vm2"), None)
     );
-    let beside = |work| next(&with_work(cluster.clone(), OperationState::Running, work), 1);
-    assert_eq!(beside(backup_task()), None);
-    assert_eq!(beside(DiskTask::Test { target: name("nas") }).unwrap(), "VM vm2");
+    // A restore test and a backup do not wait for each other.
+    let beside = |work| {
+        next_due_task(
+            &with_work(cluster.clone(), OperationState::Running, work).view,
+            host_id(1),
+            now_ms,
+            |_| 0,
+        )
+        .unwrap()
+        .verb()
+    };
+    assert_eq!(beside(backup_task()), "backup-test");
+    assert_eq!(beside(DiskTask::Test { target: name("nas") }), "backup");
     let found = coverage(&cluster.view, |_| true);
     assert_eq!(
         (found.vms, found.backed_up, found.boot_tested, found.oldest_ms),
@@ -204,24 +213,6 @@ fn each_plan_for_one_vm_and_target_makes_its_own_backups() {
     let next = next_due_task(&cluster.view, host_id(1), now_ms, |_| 0);
     assert!(
         matches!(next, Some(Task::Disks { work: DiskTask::Backup { plan: Some(plan), .. }, .. }) if plan == name("often"))
-    );
-}
-
-#[test]
-fn a_disabled_plan_leaves_its_target_alone_and_is_reported() {
-    // Backups, tests, pruning and the check would all be due.
-    let (mut cluster, now_ms) = (with_backups_at(TODAY_MS), TODAY_MS + 9 * DAY_MS);
-    assert!(next_due_task(&cluster.view, host_id(1), now_ms, |_| 0).is_some());
-    let disabled = BackupPlan {
-        is_disabled: true,
-        ..plan()
-    };
-    cluster.view.put(Entry::BackupPlan(name("nightly"), disabled), 2);
-    assert_eq!(next_due_task(&cluster.view, host_id(1), now_ms, |_| 0), None);
-    let told = told(&cluster, now_ms).join("\n");
-    assert!(
-        told.contains("plan nightly is disabled") && !told.contains("overdue"),
-        "{told}"
     );
 }
 
@@ -359,14 +350,19 @@ fn the_problem_of_a_target_is_cleared_only_by_work_that_would_have_found_it() {
             target: name("nas"),
             work: failed,
         };
-        assert!(record_failure(&view, &task, "why", is_damage, 0).apply_to(&mut view, 900));
+        let reason = if is_damage {
+            Reason::RepositoryDamaged
+        } else {
+            Reason::TargetFails
+        };
+        assert!(record_failure(&view, &task, &reason.error("why"), 0).apply_to(&mut view, 900));
         assert!(record_target_success(&view, &name("nas"), succeeded).apply_to(&mut view, 901));
         let problem = &view.backup_targets[&name("nas")].value.problem;
         assert_eq!(problem.is_empty(), is_cleared, "{failed:?}, then {succeeded:?}");
     }
 }
 
-fn backup_task() -> DiskTask {
+pub fn backup_task() -> DiskTask {
     DiskTask::Backup {
         target: name("nas"),
         plan: None,

@@ -86,6 +86,17 @@ fn has_backlog(input: &OwnerInput<'_>, files: &[DiskFiles]) -> bool {
         return false;
     }
     let kept = snapshots::kept_tags(input.view, input.vm);
+    let has_failed = snapshots::restore_points(input.view, input.vm)
+        .merge_problems
+        .contains_key(&input.host);
+    // While no merge can run, a gap only keeps the chain from reaching its limit.
+    let limit = if input.is_sending || has_failed || waits_for_scrub(input) {
+        seals::LONG_CHAIN_LAYERS
+    } else if has_reported_backlog(input) {
+        0
+    } else {
+        BACKLOG_LAYERS
+    };
     files.iter().any(|disk| {
         let unneeded = disk
             .tree
@@ -93,8 +104,7 @@ fn has_backlog(input: &OwnerInput<'_>, files: &[DiskFiles]) -> bool {
             .into_iter()
             .skip(1)
             .filter(|tag| !kept.contains(*tag));
-        (unneeded.count() >= BACKLOG_LAYERS || has_reported_backlog(input))
-            && matches!(next_compaction(input, disk, &kept), Some(Action::Merge(_)))
+        unneeded.count() >= limit && matches!(next_compaction(input, disk, &kept), Some(Action::Merge(_)))
     })
 }
 

@@ -15,6 +15,7 @@ pub mod patch;
 pub mod plans;
 pub mod replace;
 pub mod shutdown;
+pub mod sites;
 pub mod upgrade;
 pub mod workflow;
 
@@ -226,7 +227,12 @@ pub fn finish_operation(
     let operation = &stored.value;
     let mut ended = operation.with_state(final_state(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
     let write = match (&mut ended.task, outcome) {
-        (Task::Workflow(ended), _) => workflow::finalize_workflow(view, ended, now_ms),
+        (Task::Workflow(ended), _) => {
+            let failure = outcome.as_ref().err().map(|error| error.message.clone());
+            let result = backups::rehearsal::target_of(ended)
+                .map(|target| backups::rehearsal::record_result(view, target, failure, now_ms));
+            workflow::finalize_workflow(view, ended, now_ms).merge(result.unwrap_or_default())
+        }
         (Task::ApplyEnvironment { environment }, _) => environments::prune_record(view, environment),
         (
             Task::Disks {
@@ -237,9 +243,7 @@ pub fn finish_operation(
             _,
         ) => snapshots::disk_move::end_operation(view, *vm, operation.id).unwrap_or_default(),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
-        (task, Err(error)) if !error.is(Reason::HostLost) => {
-            backups::record_failure(view, task, &error.message, error.is(Reason::RepositoryDamaged), now_ms)
-        }
+        (task, Err(error)) if !error.is(Reason::HostLost) => backups::record_failure(view, task, error, now_ms),
         _ => Transaction::new(),
     };
     write.replace_operation(stored, ended)

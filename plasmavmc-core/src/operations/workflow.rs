@@ -111,6 +111,7 @@ fn conflicts(one: &Workflow, other: &Workflow) -> bool {
     let locked = |workflow: &Workflow| -> BTreeSet<VmId> {
         let locks_vm = |item: &&WorkItem| match &item.action {
             WorkAction::Patch(patch) => !patch.is_dry_run && !item.state.is_finished(),
+            WorkAction::Site(..) => true,
             action => matches!(action, WorkAction::Migrate { is_cold: true, .. }),
         };
         let items = workflow.items.iter().filter(locks_vm);
@@ -119,6 +120,10 @@ fn conflicts(one: &Workflow, other: &Workflow) -> bool {
     let is_exclusive = match one.kind {
         // A UPS cannot wait for an upgrade.
         WorkflowKind::Balance | WorkflowKind::ClusterShutdown => one.kind == other.kind,
+        // They need the same memory, subnets and MAC addresses.
+        WorkflowKind::TakeOver | WorkflowKind::Rehearsal => {
+            matches!(other.kind, WorkflowKind::TakeOver | WorkflowKind::Rehearsal)
+        }
         kind => kind.affects_hosts() && other.kind.affects_hosts(),
     };
     is_exclusive || !locked(one).is_disjoint(&locked(other))
@@ -317,7 +322,7 @@ pub fn is_stopped_by_others(view: &ClusterView, operation: &Operation, vm: VmId)
     })
 }
 
-/// The VMs whose newest stop belongs to a cold migration and has not succeeded, each with that stop. Nobody wants these
+/// The VMs whose newest stop belongs to a cold migration or a hand-over and has not succeeded, each with that stop. Nobody wants these
 /// VMs off, so they start again if their guests power off late.
 pub(crate) fn cold_migration_stops(view: &ClusterView) -> BTreeMap<VmId, OperationId> {
     let all = || view.operations.values().map(|stored| &stored.value);
@@ -330,7 +335,12 @@ pub(crate) fn cold_migration_stops(view: &ClusterView) -> BTreeMap<VmId, Operati
     };
     all()
         .filter_map(|operation| operation.workflow())
-        .filter(|workflow| workflow.kind == WorkflowKind::Lifecycle(OperationKind::Migrate))
+        .filter(|workflow| {
+            matches!(
+                workflow.kind,
+                WorkflowKind::Lifecycle(OperationKind::Migrate) | WorkflowKind::HandOver
+            )
+        })
         .flat_map(|workflow| &workflow.items)
         .filter_map(|item| {
             let stop = &view.operations.get(&item.id)?.value;
@@ -348,6 +358,7 @@ pub(crate) fn child_operations(view: &ClusterView) -> BTreeSet<OperationId> {
 /// Rewrites the settings unchanged for kinds that can conflict, so that two servers do not both admit one.
 pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> Transaction {
     let can_conflict = workflow.kind.affects_hosts()
+        || workflow.kind.is_between_sites()
         || matches!(
             workflow.kind,
             WorkflowKind::Balance

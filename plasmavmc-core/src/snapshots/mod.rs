@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     DesiredPower, Disk, DiskFormat, DiskTask, GuestOs, HostId, LiveRestore, ObservedState, Operation, OperationId,
-    Reason, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord, VmSpec,
+    Reason, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, TransferState, VmId, VmRecord,
+    VmSpec,
 };
 
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
@@ -25,7 +26,8 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::lifecycle::{
-    Rejection, check_not_deleted, check_not_moving_disks, check_not_restoring, is_held_at_start, rejection,
+    Rejection, check_not_deleted, check_not_moving_disks, check_not_restoring, check_not_transferred, is_held_at_start,
+    rejection,
 };
 use crate::vms::visible::is_off;
 
@@ -273,6 +275,7 @@ impl<'a> VmDisks<'a> {
         if !matches!(work, DiskTask::Revert { .. } | DiskTask::Restore { .. }) {
             check_not_restoring(self.vm)?;
         }
+        check_transfer(self.vm, work)?;
         if let Some((other, _)) = disk_jobs(self.view, self.id()).find(|(_, other)| jobs_conflict(work, other)) {
             let message = format!(
                 "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or cancel it",
@@ -392,9 +395,12 @@ impl<'a> VmDisks<'a> {
         });
         let is_restore =
             disk_jobs(self.view, self.id()).any(|(it, work)| it.id == job && matches!(work, DiskTask::Restore { .. }));
+        let ends_return = is_awaited_restore(self.view, self.id(), job);
         let is_undo = reverted_to.is_some_and(|name| name.as_str() == ReplacedDisks::SNAPSHOT_NAME);
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
+            // In this commit, because a repeated restore would discard the old disks.
+            points.transfer.take_if(|_| ends_return);
             // These reports are about the old files.
             points.scrubs.retain(|_, report| !report.is_unreadable);
             for report in points.scrubs.values_mut() {
@@ -429,6 +435,36 @@ impl<'a> VmDisks<'a> {
             Some(known) => record::prepare_disk_replacement(&known, write, now_ms),
             None => Some(write.expect_absent(Key::Replicas(self.id()))),
         }
+    }
+}
+
+/// Whether a workflow is moving this VM between clusters.
+pub fn is_changing_sites(view: &ClusterView, vm: VmId) -> bool {
+    let mut open = view.unfinished_operations();
+    open.any(|it| it.workflow().is_some_and(|it| it.kind.is_between_sites()) && it.task.vms().any(|(id, _)| id == vm))
+}
+
+/// Whether this job of a take-over gives a VM the disks that it has had in the other cluster.
+fn is_awaited_restore(view: &ClusterView, vm: VmId, job: OperationId) -> bool {
+    let Some(TransferState::Returning { backup: awaited }) =
+        view.vms.get(&vm).and_then(VmView::transfer).map(|it| &it.state)
+    else {
+        return false;
+    };
+    is_changing_sites(view, vm)
+        && disk_jobs(view, vm)
+            .any(|(it, work)| it.id == job && matches!(work, DiskTask::Restore { backup, .. } if backup == awaited))
+}
+
+/// A VM that leaves for another cluster keeps its disks as they are, and one that has left gets no more backups.
+fn check_transfer(vm: &VmView, work: &DiskTask) -> Result<(), Rejection> {
+    match (vm.transfer().map(|it| &it.state), work) {
+        (Some(TransferState::Leaving { .. }), DiskTask::Backup { .. }) => Ok(()),
+        (Some(TransferState::Returning { backup: awaited }), DiskTask::Restore { backup, .. }) if awaited == backup => {
+            Ok(())
+        }
+        (_, DiskTask::Backup { .. } | DiskTask::Restore { .. } | DiskTask::Revert { .. }) => check_not_transferred(vm),
+        _ => Ok(()),
     }
 }
 

@@ -156,6 +156,12 @@ fn decide_admission(
     if kind == OperationKind::Delete {
         check_deletion_protection(record.value.spec())?;
     }
+    if !matches!(
+        kind,
+        OperationKind::Stop { .. } | OperationKind::Pause | OperationKind::Migrate | OperationKind::Delete
+    ) {
+        check_not_transferred(vm)?;
+    }
     check_conflicts(kind, force_delete, name.as_str(), open)?;
     let may_resume = vm
         .current_status()
@@ -324,6 +330,15 @@ pub fn check_not_restoring(vm: &VmView) -> Result<(), Rejection> {
     };
     let message = format!("VM {} still reads its disks from a backup: {remedy}", spec.name);
     Err(rejection(Reason::VmRestoring, message))
+}
+
+pub fn check_not_transferred(vm: &VmView) -> Result<(), Rejection> {
+    let Some((transfer, record)) = vm.transfer().zip(vm.record.as_ref()) else {
+        return Ok(());
+    };
+    let name = &record.value.spec().name;
+    let message = format!("VM {name} {transfer}, so it may run in another cluster. Take it over again, or reclaim it");
+    Err(rejection(Reason::VmTransferred, message).with_detail("vm", name))
 }
 
 pub fn check_not_moving_disks(vm: &VmView) -> Result<(), Rejection> {

@@ -17,10 +17,12 @@ use super::{ImageCopyError, ImageManager};
 use crate::pools::driver::{DriverError, Drivers, check_seal_files};
 
 impl ImageManager {
-    /// Fails while a disk of this VM is read, sealed or replaced.
+    /// Fails while a disk of this VM is read, sealed or replaced, and while another cluster may run it.
     pub fn check_disks_idle(&self, vm: VmId) -> Result<(), ImageCopyError> {
         self.deps.cache.read(|view| {
-            if let Some(why) = plasmavmc_core::snapshots::start_blocker(view, vm) {
+            if let Some(why) = plasmavmc_core::snapshots::start_blocker(view, vm)
+                .or_else(|| plasmavmc_core::backups::transfer::start_blocker(view, vm))
+            {
                 return Err(ImageCopyError::Busy(why));
             }
             let read = exclusive_image_job(view, vm).and_then(|job| Some((job, job.task.image()?)));

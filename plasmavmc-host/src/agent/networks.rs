@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_core::backups::rehearsal::guest_name;
 use plasmavmc_core::networks::exposed;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::SeedDisk;
@@ -224,9 +225,12 @@ impl HostNetworks {
             nics.collect()
         });
         let instance_id = format!("{vm}-1");
+        let rehearsed = self
+            .cache
+            .read(|view| view.vm_record(vm).filter(|it| it.was_made_temporary()).map(guest_name));
         let seed = Seed {
             instance_id: &instance_id,
-            host_name: &spec.name,
+            host_name: rehearsed.as_ref().unwrap_or(&spec.name),
             cloud_init,
             nics,
         };
@@ -259,7 +263,7 @@ fn seed_nic(view: &ClusterView, nic: &Nic, mtu: u32) -> SeedNic {
             address: Some((address, private.subnet.prefix_len())),
             gateway: private.internet.then(|| private.gateway()),
             name_servers: vec![private.gateway()],
-            search: Some(format!("{name}.internal")),
+            search: Some(format!("{}.internal", private.domain_name(name))),
             mtu: u16::try_from(private.guest_mtu(mtu)).ok().filter(|mtu| *mtu > 0),
             ..dhcp
         },
@@ -421,7 +425,7 @@ fn desired_state(
     for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
         for address in record.spec().nics.iter().filter_map(Nic::reserved_address) {
             if let Some(private) = privates.get_mut(&address.network) {
-                private.names.insert(address.address, record.spec().name.clone());
+                private.names.insert(address.address, guest_name(record));
             }
         }
     }

@@ -9,10 +9,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use plasmavmc_api::ApiError;
 use plasmavmc_store::task;
-use plasmavmc_types::{Backup, Repository};
+use plasmavmc_types::{Inventory, Repository};
 use tokio_util::sync::CancellationToken;
 
-type Listed = Result<Vec<Backup>, ApiError>;
+type Listed = Result<Inventory, ApiError>;
 
 /// The repositories for which callers wait.
 #[derive(Debug, Default)]

@@ -27,7 +27,7 @@ use plasmavmc_identity::Keyring;
 use plasmavmc_images::catalogue::Catalogue;
 use plasmavmc_images::import::SourceFormat;
 use plasmavmc_proto::api;
-use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmDefaults, VmId};
+use plasmavmc_types::{BackupManifest, Claim, Inventory, PoolName, Repository, Role, VmDefaults, VmId};
 use tonic::Streaming;
 
 use crate::agent::pool_volumes::PoolVolumes;
@@ -166,17 +166,18 @@ impl LocalHost for LocalNode {
         Ok(BackupWorker::run_request(repository, None, WorkerRequest::Create).await?)
     }
 
+    async fn open_repository(&self, repository: &Repository) -> Result<(), ApiError> {
+        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Open).await?)
+    }
+
     async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError> {
         Ok(BackupWorker::run_request(repository, None, WorkerRequest::Discard).await?)
     }
 
-    async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
+    async fn list_backups(&self, repository: &Repository) -> Result<Inventory, ApiError> {
         let owned = repository.clone();
         let cache = self.backup_cache().map(Path::to_owned);
-        let list = async move {
-            let mut worker = BackupWorker::start(&owned, cache.as_deref(), WorkerRequest::List).await?;
-            worker.read_backup_list().await.map_err(ApiError::from)
-        };
+        let list = async move { Ok(BackupWorker::list(&owned, cache.as_deref()).await?) };
         self.backup_listings.share(repository, list).await
     }
 
@@ -190,6 +191,14 @@ impl LocalHost for LocalNode {
         request: api::BrowseBackupRequest,
     ) -> Result<TransferStream<api::BrowseBackupResponse>, ApiError> {
         browse::open(repository, self.backup_cache(), request).await
+    }
+
+    async fn write_claims(&self, repository: &Repository, claims: Vec<Claim>) -> Result<(), ApiError> {
+        Ok(BackupWorker::run_request(repository, self.backup_cache(), WorkerRequest::Claim(claims)).await?)
+    }
+
+    async fn verify_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
+        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Verify { id }).await?)
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {

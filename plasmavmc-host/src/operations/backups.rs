@@ -36,7 +36,8 @@ pub async fn write_backup(
     let sealed = disks.seal(vm, job.id, purpose).await?;
     let mut files = disks.firmware_state(vm, &sealed.spec).await?;
     files.extend(job.with_view(|view| settings::metadata_files(view, vm, &sealed.spec))?);
-    let new = backup_metadata(vm, &sealed, plan, last.as_ref());
+    files.extend(job.with_view(|view| backups::boot_test::agent_file(view, vm)));
+    let new = job.with_view(|view| backup_metadata(view, vm, &sealed, plan, last.as_ref()));
     job.report_step(format!("opening backup target {target}"), 0);
     // A backup must not rely on data that pruning is about to delete.
     backend.catch_up().await?;
@@ -45,6 +46,15 @@ pub async fn write_backup(
         .await?;
     let mut writer = BackupWorker::start(&repository, job.backup_cache(), Ask::Write(new)).await?;
     let before = writer.read_sizes().await?;
+    // The worker has checked the owner. The backup may get into the repository even if this host dies before its end.
+    if job.with_view(|view| !backups::backup_state(view, vm, target).is_owned) {
+        job.commit(|view| {
+            Ok(backups::edit_backup_state(view, vm, target, |state| {
+                state.is_owned = true
+            }))
+        })
+        .await?;
+    }
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
@@ -77,8 +87,16 @@ pub async fn write_backup(
     Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
 }
 
-fn backup_metadata(vm: VmId, sealed: &SealedDisks, plan: Option<&ShortName>, last: Option<&LastBackup>) -> NewBackup {
+fn backup_metadata(
+    view: &ClusterView,
+    vm: VmId,
+    sealed: &SealedDisks,
+    plan: Option<&ShortName>,
+    last: Option<&LastBackup>,
+) -> NewBackup {
     NewBackup {
+        author: backups::transfer::author(view),
+        ids: backups::restored::ids_in_backups(view, vm),
         vm,
         name: sealed.spec.name.to_string(),
         plan: plan.cloned(),
@@ -139,8 +157,19 @@ async fn expire_backups(
         let plan = plan.filter(|_| !backups::live_restore::postpones_expiry(view, target));
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view.backup_plans.get(&plan)?.value.keep;
+        let cluster = view.settings().id;
         let ids = backups::restored::ids_in_backups(view, vm);
-        (!target.is_append_only).then(|| (target.repository.clone(), Ask::Expire { ids, plan, keep }))
+        (!target.is_append_only).then(|| {
+            (
+                target.repository.clone(),
+                Ask::Expire {
+                    ids,
+                    plan,
+                    keep,
+                    cluster,
+                },
+            )
+        })
     });
     let Some((repository, request)) = expiry else {
         return Ok(());

@@ -26,7 +26,7 @@ use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_disks::layers::{DiskManager, DisksError};
 use plasmavmc_store::clock::{next_tick, utc_offset_s, wall_ms};
 use plasmavmc_store::{RunningOperation, Transaction, failpoint, new_operation_id};
-use plasmavmc_types::{DiskTask, OperationError, OperationId, RepositoryTask, Task};
+use plasmavmc_types::{DiskTask, OperationError, OperationId, OperationKind, RepositoryTask, Task};
 use tokio::time::sleep_until;
 
 /// How often plans are looked at.
@@ -132,6 +132,22 @@ pub async fn run_scheduler(backend: Backend) {
         if let Err(error) = start_due_job(backend).await {
             tracing::debug!(%error, "failed to start a scheduled operation");
         }
+        // Until it is paused, its problem says that it still runs.
+        for vm in backend
+            .cache
+            .read(|view| plans::transfer::vms_to_pause(view, backend.host))
+        {
+            if let Err(error) = begin_vm_action(backend, VmAction::new(vm, OperationKind::Pause)).await {
+                tracing::debug!(%vm, %error, "pause of a VM of another cluster postponed");
+            }
+        }
+        // A rehearsal fails if they stay.
+        let remove = |view: &ClusterView| plans::rehearsal::remove_network(view, backend.host);
+        if backend.cache.read(remove).is_some()
+            && let Err(error) = backend.change(|view| Ok(remove(view))).await
+        {
+            tracing::debug!(%error, "removal of a network of a rehearsal postponed");
+        }
         let expired_vms = |view: &ClusterView| plans::expired_temporary_vms(view, backend.host, wall_ms());
         for vm in backend.cache.read(expired_vms) {
             if let Err(error) = begin_vm_action(backend, VmAction::forced_delete(vm)).await {
@@ -178,7 +194,7 @@ async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, OperationErr
                 is_live,
                 ..
             } => restore::restore_as_new_vm(job, (*vm, name), work, (target, backup, *is_live)).await,
-            DiskTask::Open { target, backup } => {
+            DiskTask::Open { target, backup, .. } => {
                 restore::restore_as_new_vm(job, (*vm, name), work, (target, backup, true)).await
             }
             DiskTask::Move { .. } => disk_move::run(job, *vm).await,

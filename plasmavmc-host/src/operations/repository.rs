@@ -33,7 +33,16 @@ pub async fn prune_or_check(job: &DiskJob, target: &ShortName, work: RepositoryT
     if work == RepositoryTask::Prune && job.with_view(|view| backups::is_backup_running(view, target)) {
         return Ok("postponed because a backup is in progress".to_owned());
     }
-    BackupWorker::run_request(&repository(job.backend(), target.as_str())?, None, request).await?;
+    let repository = repository(job.backend(), target.as_str())?;
+    if work == RepositoryTask::Prune {
+        let inventory = BackupWorker::list(&repository, job.backup_cache()).await?;
+        if !job.with_view(|view| backups::transfer::may_prune(view, target, &inventory)) {
+            job.commit(|view| Ok(backups::record_target_success(view, target, work)))
+                .await?;
+            return Ok("skipped, because the backups belong to another cluster".to_owned());
+        }
+    }
+    BackupWorker::run_request(&repository, None, request).await?;
     job.commit(|view| Ok(backups::record_target_success(view, target, work)))
         .await?;
     Ok(done.to_owned())

@@ -180,6 +180,7 @@ pub async fn restore_as_new_vm(
     let (source, saved) = open_backup(job, source, job.backup_cache()).await?;
     let notes = create_vm_from_backup(job, (source, &saved), vm, work).await?;
     let outcome = match work {
+        DiskTask::Open { rehearsal: Some(_), .. } => "the VM is starting in the networks of the rehearsal",
         DiskTask::Open { .. } => "the VM is starting without a network and will be deleted after a day",
         DiskTask::Recreate { start: true, .. } => "the VM is starting",
         _ => "the VM remains stopped",
@@ -198,7 +199,7 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let work = DiskTask::Test { target: target.clone() };
     create_vm_from_backup(job, (source, &saved), (copy, &name), &work).await?;
     job.report_step(format!("booting the backup as VM {name} without a network"), 0);
-    let has_seen_agent = job.with_view(|view| boot_test::has_seen_agent(view, &saved.backup));
+    let has_seen_agent = boot_test::has_seen_agent(&saved);
     let evidence = await_boot(backend, copy, has_seen_agent).await?;
     let booted = BootTestedBackup {
         id: last.id.clone(),

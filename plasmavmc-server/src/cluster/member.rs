@@ -389,6 +389,7 @@ fn run_operations(member: &Arc<Member>, disks: DiskManager) {
     let engine = &member.backend.engine;
     let member = Arc::clone(member);
     engine.spawn(operations::run_scheduler(member.backend.clone()));
+    engine.spawn(plasmavmc_api::backups::watch::run(Arc::clone(&member)));
     engine.run_operations(move |running, operation| match operation.task {
         Task::Workflow(_) => task::boxed(workflows::run(Arc::clone(&member), running)),
         task => task::boxed(operations::run(

@@ -49,7 +49,10 @@ pub async fn write_initial_records(
     }
     let write = Transaction::new()
         .expect_absent(Key::CONFIG)
-        .put(ClusterConfig::default())
+        .put(ClusterConfig {
+            id: plasmavmc_types::ClusterId::from_uuid(uuid::Uuid::new_v4()),
+            ..ClusterConfig::default()
+        })
         .expect_absent(Key::HostRecord(record.id()))
         .put(record.clone());
     let write = default_networks()?.into_iter().fold(write, Transaction::create);

@@ -90,15 +90,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.ImageService", "PullImage" | "ImportImage" | "CreateImage" | "DeleteImage") => OPERATOR,
         ("plasmavmc.SnapshotService", "ListSnapshots") => VIEWER,
         ("plasmavmc.SnapshotService", "CreateSnapshot" | "RevertSnapshot" | "DeleteSnapshot" | "ScrubVm") => OPERATOR,
-        ("plasmavmc.BackupService", "GetBackupSettings" | "ListBackupStates" | "ListBackups") => VIEWER,
-        ("plasmavmc.BackupService", "CreateBackup") => OPERATOR,
-        // A repository may have the backups of deleted VMs and of other clusters.
-        ("plasmavmc.BackupService", "BrowseBackup") => ADMIN,
-        // These three create VMs, with any host files that the backup references.
-        ("plasmavmc.BackupService", "TestBackup" | "RestoreBackup" | "RestoreSettings") => ADMIN,
-        ("plasmavmc.BackupService", "AddBackupTarget" | "UpdateBackupTarget" | "ConfirmBackupKey") => ADMIN,
-        ("plasmavmc.BackupService", "RemoveBackupTarget" | "CheckBackupTarget" | "EnableBackupPlan") => ADMIN,
-        ("plasmavmc.BackupService", "SetBackupPlan" | "DeleteBackupPlan" | "DeleteBackup") => ADMIN,
+        ("plasmavmc.BackupService", method) => return backup_access(method),
         ("plasmavmc.TransferService", "ExportVm") => OPERATOR,
         ("plasmavmc.TransferService", "ImportVm") => ADMIN,
         ("plasmavmc.PoolService", "ListPools") => VIEWER,
@@ -126,6 +118,21 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.AlertService", "GetAlerts" | "SetAlerts" | "TestAlerts") => ADMIN,
         ("plasmavmc.UserService", "CreateUser" | "ListUsers" | "UpdateUser" | "DeleteUser") => ADMIN,
         _ => return foreign_access(service, method),
+    })
+}
+
+fn backup_access(method: &str) -> Option<RequiredAccess> {
+    Some(match method {
+        "GetBackupSettings" | "ListBackupStates" | "ListBackups" => VIEWER,
+        "CreateBackup" => OPERATOR,
+        // A repository may have the backups of deleted VMs and of other clusters.
+        "BrowseBackup" | "PlanTakeOver" => ADMIN,
+        // These three create VMs, with any host files that the backup references.
+        "TestBackup" | "RestoreBackup" | "TakeOver" => ADMIN,
+        "HandOverVm" | "ReclaimVms" | "SetBackupPlan" | "DeleteBackupPlan" | "DeleteBackup" => ADMIN,
+        "AddBackupTarget" | "UpdateBackupTarget" | "RemoveBackupTarget" => ADMIN,
+        "ConfirmBackupKey" | "CheckBackupTarget" => ADMIN,
+        _ => return None,
     })
 }
 

@@ -287,6 +287,7 @@ pub fn cluster_config() -> ClusterConfig {
     };
     ClusterConfig {
         format: StoreFormat,
+        id: Default::default(),
         timings: Timings::new(fields).unwrap(),
         placement: PlacementMode::Pack,
         // The value in a cluster that was never recovered.

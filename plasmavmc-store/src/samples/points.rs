@@ -43,10 +43,12 @@ pub fn restore_points() -> RestorePoints {
             has_only_started: false,
         }),
         test_failure: None,
+        is_owned: false,
         planned_at_ms: [].into(),
     };
     RestorePoints {
         lineage: Default::default(),
+        transfer: None,
         snapshots: vec![snapshot],
         backups: [(short_name("nas"), state)].into(),
         sealing: None,
@@ -106,6 +108,5 @@ pub fn backup_plan() -> BackupPlan {
         },
         test_every_s: None,
         parallel: 2.try_into().unwrap(),
-        is_disabled: false,
     }
 }

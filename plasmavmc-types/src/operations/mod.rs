@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 pub use self::task::{DiskTask, Progress, RepositoryTask, Task};
 pub use self::workflow::{
     GuestPatch, HostBoot, HostPower, HostUpgrade, PatchPhase, PatchProgress, ReadinessProbe, RebootPolicy,
-    UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
+    SettingsRestore, SiteAction, UpgradePhase, UpgradeProgress, VmArrival, WorkAction, WorkItem, Workflow,
+    WorkflowKind,
 };
 use crate::{Code, Epoch, HostId, OperationId, Reason, Role, VmId};
 

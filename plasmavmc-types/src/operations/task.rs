@@ -84,10 +84,12 @@ pub enum DiskTask {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_live: bool,
     },
-    /// Creates a VM without a network, from which people copy files.
+    /// Creates a VM without a network, from which people copy files; or one in the networks of a rehearsal.
     Open {
         target: ShortName,
         backup: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rehearsal: Option<crate::OperationId>,
     },
     /// Boots the last backup in a VM of its own.
     Test {

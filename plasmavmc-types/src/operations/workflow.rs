@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{OperationKind, OperationState};
-use crate::{AttemptId, HostId, ImageName, OperationId, PoolName, ShortName, VmId};
+use crate::{AttemptId, Claim, HostId, ImageName, Network, OperationId, PoolName, ShortName, VmId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workflow {
@@ -30,6 +30,10 @@ pub enum WorkflowKind {
     HostReboot,
     HostPowerOff,
     ClusterShutdown,
+    TakeOver,
+    HandOver,
+    Reclaim,
+    Rehearsal,
 }
 
 impl WorkflowKind {
@@ -40,9 +44,18 @@ impl WorkflowKind {
             Self::Balance => "balance",
             Self::Patch => "patch",
             Self::Upgrade => "upgrade",
+            Self::TakeOver => "take-over",
+            Self::HandOver => "hand-over",
+            Self::Reclaim => "reclaim",
+            Self::Rehearsal => "rehearsal",
             Self::HostReboot => "reboot",
             Self::HostPowerOff | Self::ClusterShutdown => "shutdown",
         }
+    }
+
+    /// Whether it concerns another cluster. Only admins may cancel it.
+    pub const fn is_between_sites(self) -> bool {
+        matches!(self, Self::TakeOver | Self::HandOver | Self::Reclaim | Self::Rehearsal)
     }
 
     /// Whether it takes hosts down. Only admins may cancel it.
@@ -136,6 +149,8 @@ pub enum WorkAction {
     },
     Upgrade(HostUpgrade),
     HostPower(HostPower),
+    /// With its backup target.
+    Site(ShortName, SiteAction),
     ShutDownCluster {
         hosts: Vec<HostBoot>,
         guest_timeout_ms: u64,
@@ -156,6 +171,7 @@ impl WorkAction {
             Self::Await { .. } => "start",
             Self::Probe { .. } => "check",
             Self::Patch(_) => "patch",
+            Self::Site(_, action) => action.verb(),
             Self::DownloadPackage { .. } => "download",
             Self::Upgrade(_) => "upgrade",
             Self::HostPower(HostPower { is_reboot: true, .. }) => "reboot",
@@ -175,6 +191,7 @@ impl WorkAction {
             | Self::CloneVm { vm, .. }
             | Self::Probe { vm, .. }
             | Self::Patch(GuestPatch { vm, .. }) => Some(*vm),
+            Self::Site(_, action) => action.vm(),
             Self::PullImage { .. }
             | Self::Await { .. }
             | Self::DownloadPackage { .. }
@@ -294,4 +311,92 @@ pub struct HostPower {
     /// What went wrong for single VMs. It is appended to the result, or to the error.
     #[serde(default)]
     pub remarks: String,
+}
+
+/// A step of moving VMs between clusters through a repository, or of rehearsing that.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SiteAction {
+    Claim(Vec<Claim>),
+    RestoreSettings(SettingsRestore),
+    TakeOver(VmArrival),
+    /// While the VM still runs, so that the last backup is small.
+    BackUp {
+        vm: VmId,
+    },
+    HandOver {
+        vm: VmId,
+        was_running: bool,
+    },
+    /// Lets the VM run here again, unless it may have been released.
+    EndHandOver {
+        vm: VmId,
+        was_running: bool,
+    },
+    CreateNetworks(Vec<Network>),
+    /// Starts the copy `vm` of `original`. A VM without disks is in the settings of another one's backup.
+    Rehearse {
+        rehearsal: OperationId,
+        vm: VmId,
+        original: VmId,
+        backup: String,
+        has_disks: bool,
+    },
+    CheckBoot {
+        vm: VmId,
+        has_seen_agent: bool,
+    },
+    /// Once this item has begun, the VMs and networks of the rehearsal are removed. It waits for that.
+    EndRehearsal {
+        rehearsal: OperationId,
+    },
+}
+
+impl SiteAction {
+    const fn verb(&self) -> &'static str {
+        match self {
+            Self::Claim(_) => "claim",
+            Self::RestoreSettings(_) | Self::Rehearse { .. } => "restore",
+            Self::TakeOver(_) => "take over",
+            Self::BackUp { .. } => "backup",
+            Self::HandOver { .. } => "hand over",
+            Self::CreateNetworks(_) => "create",
+            Self::CheckBoot { .. } => "check",
+            Self::EndHandOver { .. } | Self::EndRehearsal { .. } => "clean up",
+        }
+    }
+
+    const fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::TakeOver(VmArrival { vm, .. })
+            | Self::BackUp { vm }
+            | Self::HandOver { vm, .. }
+            | Self::EndHandOver { vm, .. }
+            | Self::Rehearse { vm, .. }
+            | Self::CheckBoot { vm, .. } => Some(*vm),
+            Self::Claim(_) | Self::RestoreSettings(_) | Self::CreateNetworks(_) | Self::EndRehearsal { .. } => None,
+        }
+    }
+}
+
+/// Which of the cluster's settings in a backup are restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsRestore {
+    pub backup: String,
+    pub vms: BTreeSet<VmId>,
+    /// Nothing else but these networks, and those VMs. `None`: everything.
+    pub only_networks: Option<BTreeSet<ShortName>>,
+    pub with_users: bool,
+    /// A plan that has written to this repository. It shows what the other cluster has called the target.
+    pub known_plan: Option<ShortName>,
+}
+
+/// A VM that this cluster has claimed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmArrival {
+    pub vm: VmId,
+    /// `None`: it goes on with what it has here.
+    pub backup: Option<String>,
+    pub is_live: bool,
+    pub starts: bool,
 }

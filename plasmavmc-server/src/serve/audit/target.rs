@@ -227,13 +227,14 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 21] = [
+    const WHOLE: [&str; 22] = [
         "SetCertificate",
         "RenewCertificate",
         "CreateLoginLink",
         "LogOut",
         "PatchGuests",
         "PowerVms",
+        "ReclaimVms",
         "SetAlerts",
         "TestAlerts",
         "UpgradeCluster",

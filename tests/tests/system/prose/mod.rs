@@ -357,6 +357,11 @@ mod slow {
     }
 
     #[test]
+    fn a_second_site_takes_over_and_hands_back_as_the_runbook_prints_it() -> Result<()> {
+        typed_on_three_hosts("runbooks/house-burns-down.md").map(drop)
+    }
+
+    #[test]
     fn a_destroyed_cluster_comes_back_from_its_backups_as_the_runbook_prints_it() -> Result<()> {
         typed_on_three_hosts("runbooks/cluster-destroyed.md").map(drop)
     }

@@ -2,9 +2,9 @@
 import { api } from '../../api';
 import { findRow, rows } from '../../cluster';
 import { count, some, words } from '../../format';
-import type { BackupPlan, BackupTarget, RestoreSettingsResponse } from '../../gen/backup_pb';
+import type { BackupPlan, BackupTarget } from '../../gen/backup_pb';
 import { announce, attempt } from '../../notices';
-import { FormDialog, Report, open } from '../../parts/dialog';
+import { FormDialog, open } from '../../parts/dialog';
 import {
   Check,
   Field,
@@ -19,7 +19,7 @@ import {
 import { Button, Copy } from '../../parts/show';
 import { go } from '../../route';
 import { saveFile } from '../../transfer';
-import { PageError, sentence } from '../../words';
+import { PageError } from '../../words';
 import { LABELS_HINT, parseLabels, wrongLabels, wrongName } from '../vm/fields';
 
 const [HOUR_S, DAY_S] = [3600, 86_400];
@@ -56,11 +56,12 @@ export async function setUpBackups() {
 
 /** Backs up the VMs that have no backup, or a problem with it. */
 export async function backUpNow() {
-  const [{ states }, { targets }] = await Promise.all([
+  const [{ states: all }, { targets }] = await Promise.all([
     api.backups.listBackupStates({}),
     api.backups.getBackupSettings({}),
   ]);
   if (!targets.length) throw new PageError('There is no backup target. An admin can add one under Backups.');
+  const states = all.filter(({ transfer }) => !transfer);
   const due = states.filter(({ lastAtMs, problem }) => !lastAtMs || problem);
   for (const { vmId, vmName, target } of due.length ? due : states)
     await attempt(`back up ${vmName}`, () =>
@@ -101,10 +102,15 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
       Object.entries(values).filter(([name, value]) => needed.includes(name) && value),
     );
     const address = url.trim().startsWith(kind) ? url.trim() : kind + url.trim();
-    const request = { name, url: url.trim() && address,
+    const request = {
+      name,
+      url: url.trim() && address,
       credentials,
       isAppendOnly: !!appendOnly,
-      force: !!force, isOffSite: !!offSite, uploadMbit: Number(upload_mbit) };
+      force: !!force,
+      isOffSite: !!offSite,
+      uploadMbit: Number(upload_mbit),
+    };
     if (target) return void (await api.backups.updateBackupTarget(request));
     const added = await api.backups.addBackupTarget({ ...request, key: key.trim() });
     if (added.key) open(<ConfirmKey name={name} shownKey={added.key} />);
@@ -147,13 +153,19 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
       <Check label="Off-site: it would survive a fire here" {...form.field('offSite')} />
       <details open={!!target || undefined}>
         <summary>Advanced</summary>
-        {!target && (<Field
-          label="Existing encryption key"
-          secret="new-password"
-          hint="Only if this location already holds backups."
-          {...form.field('key')}
-        />)}
-<Field label="Upload limit (Mbit/s)" hint="For all hosts together. Empty: none." {...form.field('upload_mbit')} />
+        {!target && (
+          <Field
+            label="Existing encryption key"
+            secret="new-password"
+            hint="Only if this location already holds backups."
+            {...form.field('key')}
+          />
+        )}
+        <Field
+          label="Upload limit (Mbit/s)"
+          hint="For all hosts together. Empty: none."
+          {...form.field('upload_mbit')}
+        />
         <Check label="Append-only: the cluster never deletes backups there" {...form.field('appendOnly')} />
         <Check
           label="Use it even if some hosts cannot open it"
@@ -273,7 +285,6 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
       timeZone: values.time_zone.trim(),
       testEveryS: BigInt(values.test_every_s),
       parallel: plan?.parallel,
-      isDisabled: plan?.isDisabled,
       ...Object.fromEntries(KEPT.map((name) => [name, Number(values[name])])),
     });
     announce(`Backup plan ${values.name} is saved.`);
@@ -326,45 +337,6 @@ export function CheckTarget({ name }: { name: string }) {
       send={({ all }) => api.backups.checkBackupTarget({ name, readsData: !!all })}
     >
       <Check label="Read all data" hint="Slow. Otherwise only the index is checked." {...form.field('all')} />
-    </FormDialog>
-  );
-}
-
-function SettingsRestored({ target, restored: { notes, vms } }: { target: string; restored: RestoreSettingsResponse }) {
-  return (
-    <Report title="Settings restored">
-      {notes.map((note) => (
-        <p>{sentence(note)}</p>
-      ))}
-      {!notes.length && <p>Nothing was missing.</p>}
-      {vms.length > 0 && (
-        <p>
-          Missing VMs: {vms.map(({ name }) => name).join(', ')}.{' '}
-          <a href={`#/backups/${target}`}>Restore them from their backups</a>.
-        </p>
-      )}
-    </Report>
-  );
-}
-
-export function RestoreSettings({ name }: { name: string }) {
-  const form = useForm({ withUsers: '' });
-  async function send({ withUsers }: typeof form.values) {
-    const restored = await api.backups.restoreSettings({ name, withUsers: !!withUsers });
-    open(<SettingsRestored target={name} restored={restored} />);
-  }
-  return (
-    <FormDialog title={`Restore the cluster’s settings from ${name}?`} form={form} action="Restore" send={send}>
-      <p>
-        Networks, pools, plans and alert settings that are missing here are created from the newest backup, and users
-        too if this cluster has no users and no VMs yet. Nothing is replaced. The plans stay disabled until you enable
-        them.
-      </p>
-      <Check
-        label="Restore users even if this cluster is in use"
-        hint="Users who were removed can log in again with their old secrets. Single sign-on and the SSH keys for new VMs are restored too."
-        {...form.field('withUsers')}
-      />
     </FormDialog>
   );
 }

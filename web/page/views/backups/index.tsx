@@ -14,10 +14,11 @@ import { route } from '../../route';
 import { isAdmin, isOperator, me } from '../../session';
 import { sentence } from '../../words';
 import { Activity } from '../tasks/activity';
-import { CheckTarget, ConfirmKey, EditPlan, NewTarget, RestoreSettings, clockText, intervalText } from './actions';
+import { CheckTarget, ConfirmKey, EditPlan, NewTarget, clockText, intervalText } from './actions';
 import { BackupList } from './list';
+import { TakeOver, Transfer, Watch } from './site';
 
-const KINDS = ['backup', 'backup-test', 'restore', 'prune', 'check'];
+const KINDS = ['backup', 'backup-test', 'restore', 'prune', 'check', 'take-over', 'hand-over', 'reclaim', 'rehearsal'];
 const REFRESH_MS = 1500;
 
 export const Age = ({ atMs }: { atMs?: bigint }) =>
@@ -28,7 +29,10 @@ export const Age = ({ atMs }: { atMs?: bigint }) =>
   );
 
 export const Tested = ({ bootedAtMs, hasOnlyStarted }: BackupState) => (
-  <><Age atMs={bootedAtMs} />{hasOnlyStarted && ' (it starts; without a guest agent, its boot was not checked)'}</>
+  <>
+    <Age atMs={bootedAtMs} />
+    {hasOnlyStarted && ' (it starts; without a guest agent, its boot was not checked)'}
+  </>
 );
 
 function TargetState({ target: { name, problem, isKeyConfirmed } }: { target: BackupTarget }) {
@@ -51,10 +55,12 @@ function Targets({ targets }: { targets: BackupTarget[] }) {
       'Remove',
       () => api.backups.removeBackupTarget({ name }),
     );
-  const actions = (name: string) => [
-    { label: 'Edit…', icon: Pencil, run: () => open(<NewTarget target={targets.find((it) => it.name === name)} />) },
+  const actions = (target: BackupTarget, { name } = target) => [
+    { label: 'Edit…', icon: Pencil, run: () => open(<NewTarget target={target} />) },
     { label: 'Check for damage…', icon: SearchCheck, run: () => open(<CheckTarget name={name} />) },
-    { label: 'Restore cluster settings…', icon: History, run: () => open(<RestoreSettings name={name} />) },
+    { label: 'Rehearse a take-over…', icon: Monitor, run: () => open(<TakeOver name={name} isRehearsal />) },
+    { label: 'Watch…', icon: CalendarClock, run: () => open(<Watch target={target} />) },
+    { label: 'Take over…', icon: History, run: () => open(<TakeOver name={name} />) },
     { label: 'Remove…', icon: Trash2, run: () => remove(name), isDangerous: true },
   ];
   return (
@@ -75,20 +81,32 @@ function Targets({ targets }: { targets: BackupTarget[] }) {
         keyOf={({ name }) => name}
         columns={{
           Name: ({ name }) => name,
-          Location: ({ url, isAppendOnly, isOffSite }) => (
+          Location: ({ url, isAppendOnly, isOffSite, watch }) => (
             <span class="breaks">
               {url}
               {isAppendOnly && ' (append-only)'}
-{isOffSite && ' (off-site)'}
+              {isOffSite && ' (off-site)'}
+              {watch && ' (watched)'}
             </span>
           ),
           Status: (target) => <TargetState target={target} />,
-          Actions: ({ name }) => (
+          Rehearsal:
+            targets.some((it) => it.rehearsedAtMs) &&
+            (({ rehearsedAtMs, rehearsalFailure }) =>
+              rehearsedAtMs ? (
+                <>
+                  {rehearsalFailure ? 'failed' : 'passed'} <Age atMs={rehearsedAtMs} />
+                </>
+              ) : (
+                'never'
+              )),
+          Actions: (target) => (
             <>
-              <a class="button" href={`#/backups/${name}`}>
+              {' '}
+              <a class="button" href={`#/backups/${target.name}`}>
                 Browse and restore
               </a>
-              {isAdmin.value && <Menu label={`Actions for target ${name}`} actions={actions(name)} />}
+              {isAdmin.value && <Menu label={`Actions for target ${target.name}`} actions={actions(target)} />}
             </>
           ),
         }}
@@ -102,15 +120,15 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
     confirm(`Delete plan ${name}?`, 'Existing backups are kept.', 'Delete', () =>
       api.backups.deleteBackupPlan({ name }),
     );
-  const enable = ({ name, target }: BackupPlan) =>
-    confirm(
-      `Enable plan ${name}?`,
-      `Make sure that no other cluster still backs up these VMs to ${target}. The two would delete each other’s backups.`,
-      'Enable',
-      () => api.backups.enableBackupPlan({ name }),
-    );
   const kept = ({ keepLast, keepHourly, keepDaily, keepWeekly, keepMonthly, keepYearly }: BackupPlan) =>
-    Object.entries({ newest: keepLast, hourly: keepHourly, daily: keepDaily, weekly: keepWeekly, monthly: keepMonthly, yearly: keepYearly })
+    Object.entries({
+      newest: keepLast,
+      hourly: keepHourly,
+      daily: keepDaily,
+      weekly: keepWeekly,
+      monthly: keepMonthly,
+      yearly: keepYearly,
+    })
       .flatMap(([name, amount]) => (amount ? [`${amount} ${name}`] : []))
       .join(', ');
   return (
@@ -139,16 +157,10 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
           Schedule: ({ everyS, atS, timeZone }) => `${intervalText(everyS)}, at ${clockText(atS)} ${timeZone || 'UTC'}`,
           Target: ({ target }) => target,
           Keeps: kept,
-          Status: ({ isDisabled }) => <State of={isDisabled ? ['disabled', 'warn'] : ['enabled', 'good']} />,
           Actions:
             isAdmin.value &&
             ((plan) => (
               <>
-                {plan.isDisabled && (
-                  <Button label={`Enable plan ${plan.name}`} onClick={() => enable(plan)}>
-                    Enable…
-                  </Button>
-                )}
                 <Button
                   label={`Edit plan ${plan.name}`}
                   onClick={() => open(<EditPlan targets={targets} plan={plan} />)}
@@ -173,7 +185,7 @@ function States({ fallback, plans = [] }: { fallback?: string; plans?: BackupPla
     () => api.backups.listBackupStates({}),
     [
       operations.value.filter(isUnderWay).length,
-      plans.map(({ name, vms, labels, isDisabled }) => JSON.stringify([name, vms, labels, isDisabled])).join(),
+      plans.map(({ name, vms, labels }) => JSON.stringify([name, vms, labels])).join(),
     ],
   );
   const backUp = ({ vmId, vmName, target }: BackupState) =>
@@ -187,21 +199,30 @@ function States({ fallback, plans = [] }: { fallback?: string; plans?: BackupPla
         empty="No VM has disks yet."
         columns={{
           VM: ({ vmId, vmName }) => <a href={`#/vms/${vmId}/backups`}>{vmName}</a>,
-          'Last backup': ({ lastAtMs, problem }) => (
-            <>
-              <Age atMs={lastAtMs} /> {problem && <div class="problem">{sentence(problem)}</div>}
-            </>
-          ),
-          'Restore-tested': (state) => state.bootedAtMs ? <Tested {...state} /> : <span class="muted">{isTested(state.plan) ? 'not yet' : 'never'}</span>,
+          'Last backup': (state) =>
+            state.transfer ? (
+              <Transfer {...state} />
+            ) : (
+              <>
+                <Age atMs={state.lastAtMs} /> {state.problem && <div class="problem">{sentence(state.problem)}</div>}
+              </>
+            ),
+          'Restore-tested': (state) =>
+            state.bootedAtMs ? (
+              <Tested {...state} />
+            ) : (
+              <span class="muted">{isTested(state.plan) ? 'not yet' : 'never'}</span>
+            ),
           Plan: ({ plan }) => plan || <span class="muted">none</span>,
           Target: ({ target }) => target,
           Actions:
             isOperator.value &&
-            ((state) => (
-              <Button label={`Back up now: ${state.vmName}`} onClick={() => backUp(state)}>
-                Back up now
-              </Button>
-            )),
+            ((state) =>
+              !state.transfer && (
+                <Button label={`Back up now: ${state.vmName}`} onClick={() => backUp(state)}>
+                  Back up now
+                </Button>
+              )),
         }}
       />
     </Section>

@@ -116,8 +116,16 @@ function backups({ backups }: ClusterStatus): Summary {
   const remedy: Summary['remedy'] = isOperator.value && ['Back up now', () => attempt('start the backups', backUpNow)];
   const { offSite = 0, oldestOffSiteAtMs = 0n } = backups ?? {};
   const span = (atMs: bigint) => age(now.value, atMs).replace(/^1 /, '');
-  const fire = offSite < all ? `${count(all - offSite, 'VM')} without an off-site backup` : `the last ${span(oldestOffSiteAtMs)}`;
-  if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed. A fire would cost ${fire}`, remedy };
+  const fire =
+    offSite < all ? `${count(all - offSite, 'VM')} without an off-site backup` : `the last ${span(oldestOffSiteAtMs)}`;
+  if (overdue)
+    return {
+      good,
+      all,
+      tone: 'warn',
+      text: `${count(overdue, 'backup')} overdue or failed. A fire would cost ${fire}`,
+      remedy,
+    };
   if (good < all) return { good, all, tone: 'warn', text: `${count(all - good, 'VM')} without a backup`, remedy };
   const tested = restoreTested ? `; ${restoreTested} restore-tested` : '';
   return {

@@ -1,7 +1,7 @@
 // The backups of one VM, in each target.
 import { Archive } from 'lucide';
 import { api } from '../../api';
-import { lastEnded } from '../../cluster';
+import { isUnderWay, lastEnded, operations } from '../../cluster';
 import type { BackupState } from '../../gen/backup_pb';
 import type { Vm } from '../../gen/vm_pb';
 import { attempt } from '../../notices';
@@ -11,6 +11,7 @@ import { isAdmin, isOperator, me } from '../../session';
 import { sentence } from '../../words';
 import { Age, NoTarget, Tested } from '../backups';
 import { BackupList } from '../backups/list';
+import { Transfer, handOver } from '../backups/site';
 
 async function load(id: string) {
   const { states } = await api.backups.listBackupStates({ id });
@@ -21,7 +22,10 @@ async function load(id: string) {
 }
 
 export function Backups({ vm }: { vm: Vm }) {
-  const loaded = useLoaded(() => load(vm.id), [lastEnded(vm.id, 'backup', 'backup-test')]);
+  const loaded = useLoaded(
+    () => load(vm.id),
+    [operations.value.filter(isUnderWay).length, lastEnded(vm.id, 'backup', 'backup-test')],
+  );
   const { states, targets } = loaded.data ?? {};
   if (states?.length === 0)
     return <p class="muted">This VM cannot be backed up: it has no disk of its own in a pool.</p>;
@@ -42,6 +46,7 @@ function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupS
     'Last backup': <Age atMs={state?.lastAtMs} />,
     'Restore-tested': state?.bootedAtMs ? <Tested {...state} /> : 'never',
     Plan: <a href="#/backups">{state?.plan || 'none, so it is not backed up automatically'}</a>,
+    Owner: state?.transfer && <Transfer {...state} />,
     Problem: state?.problem && <span class="problem">{sentence(state.problem)}</span>,
   };
   const actions = (
@@ -53,6 +58,9 @@ function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupS
         >
           Test a restore
         </button>
+      )}
+      {isAdmin.value && !state?.transfer && (
+        <Button onClick={() => handOver(vm.id, vm.name, target)}>Hand over…</Button>
       )}
       {isOperator.value && (
         <Button kind="primary" onClick={() => attempt(`back up ${vm.name}`, () => api.backups.createBackup(request))}>

@@ -1,0 +1,68 @@
+//! Lists the backups and claims of a repository. [`Inventory`] says what they mean.
+//!
+//! Claims are the description of a small snapshot, so that they are encrypted, and an append-only server keeps them.
+
+use plasmavmc_backup_protocol::BackupError;
+use plasmavmc_types::{Backup, Claim, ClusterId, Inventory, VmId};
+use rustic_core::repofile::SnapshotFile;
+use rustic_core::{Open, Repository};
+
+use crate::backend::MonitoredBackend;
+use crate::read::{OpenRepository, parse_backup, read_each};
+
+pub const CLAIM_TAG: &str = "plasmavmc-claim";
+
+pub fn parse_claims(snapshot: &SnapshotFile) -> serde_json::Result<Vec<Claim>> {
+    let text = snapshot
+        .description
+        .as_ref()
+        .filter(|_| snapshot.tags.contains(CLAIM_TAG));
+    text.map_or(Ok(Vec::new()), |text| serde_json::from_str(text))
+}
+
+pub fn list<S: Open>(
+    opened: &Repository<S>,
+    backend: &MonitoredBackend,
+) -> Result<(Inventory, Vec<SnapshotFile>), BackupError> {
+    let (mut snapshots, mut unreadable) = (Vec::new(), 0);
+    if let Ok(all) = opened.get_all_snapshots() {
+        snapshots = all;
+    } else {
+        let found = |id, snapshot| snapshots.push(SnapshotFile { id, ..snapshot });
+        unreadable = read_each(opened, backend, found)?.len().try_into().unwrap_or(u32::MAX);
+    }
+    let mut found = Inventory {
+        unreadable,
+        ..Inventory::default()
+    };
+    for snapshot in &snapshots {
+        found.backups.extend(parse_backup(snapshot));
+        match parse_claims(snapshot) {
+            Ok(claims) => found.claims.extend(claims),
+            Err(_) => found.unreadable += 1,
+        }
+    }
+    found.backups.sort_by_key(|backup| backup.created_at_ms);
+    Ok((found, snapshots))
+}
+
+/// The same, with the time at which each backup has arrived.
+pub fn list_with_arrivals(opened: &OpenRepository, backend: &MonitoredBackend) -> Result<Inventory, BackupError> {
+    let (mut found, _) = list(opened, backend)?;
+    for backup in std::mem::take(&mut found.backups) {
+        match backend.received_at_ms(&backup.id) {
+            Ok(received_at_ms) => found.backups.push(Backup {
+                received_at_ms,
+                ..backup
+            }),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(BackupError::Target(error.to_string())),
+        }
+    }
+    Ok(found)
+}
+
+pub fn check_owner(inventory: &Inventory, ids: &[VmId], cluster: ClusterId) -> Result<(), BackupError> {
+    let other = ids.iter().find_map(|vm| inventory.other_owner(*vm, cluster));
+    other.map_or(Ok(()), |owner| Err(BackupError::NotOwner(owner.to_string())))
+}

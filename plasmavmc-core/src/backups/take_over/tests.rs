@@ -1,0 +1,133 @@
+use plasmavmc_types::Claim;
+
+use super::*;
+use crate::backups::tests::planned;
+use crate::backups::transfer::tests::{FAR, HOME, backup, claim};
+use crate::samples::vm_id;
+use crate::snapshots::tests::name;
+
+/// The backup from which an empty cluster takes the first VM, and whether that needs consent.
+fn check(backups: &[Backup], claims: &[Claim], at_ms: Option<u64>, expected: Option<(&str, bool)>) {
+    let selection = Selection {
+        view: &ClusterView::default(),
+        inventory: &Inventory {
+            backups: backups.to_vec(),
+            claims: claims.to_vec(),
+            unreadable: 0,
+        },
+        at_ms,
+        only: &[],
+        except: &[],
+        is_rehearsal: false,
+        of_host: "",
+        target: &name("nas"),
+    };
+    let saved = [planned().view.vm_record(vm_id(1)).unwrap().clone()];
+    let found = selection
+        .source(false)
+        .ok()
+        .and_then(|source| selection.select(source, &saved).unwrap().0.pop());
+    assert_eq!(
+        found
+            .as_ref()
+            .map(|it| (it.backup.as_ref().unwrap().id.as_str(), it.runs_in.is_some())),
+        expected
+    );
+}
+
+fn naming(backup: &str, cluster: u32, is_released: bool) -> [Claim; 1] {
+    [Claim {
+        backup: Some(backup.to_owned()),
+        is_released,
+        ..claim(1, cluster, &[])
+    }]
+}
+
+#[test]
+fn a_claim_counts_more_than_a_clock() {
+    let backups = [backup(10, FAR, None), backup(20, FAR, None)];
+    check(&backups, &[], None, Some(("20", true)));
+    check(&backups, &naming("10", FAR, true), None, Some(("10", false)));
+    check(&backups, &naming("deleted", FAR, true), None, None);
+    // A take-over from before an attack was interrupted.
+    check(&backups, &naming("10", HOME, false), None, Some(("10", false)));
+    check(
+        &[backup(5, FAR, Some(1)), backup(10, HOME, None)],
+        &naming("10", FAR, false),
+        None,
+        Some(("5", true)),
+    );
+}
+
+#[test]
+fn a_backup_that_has_arrived_later_is_not_from_before_the_attack() {
+    let backups = [
+        backup(10, FAR, None),
+        Backup {
+            received_at_ms: Some(40),
+            ..backup(20, FAR, None)
+        },
+    ];
+    check(&backups, &[], Some(30), Some(("10", true)));
+    check(&backups, &[], Some(9), None);
+}
+
+#[test]
+fn a_repeated_take_over_does_not_bring_back_what_was_deleted_since() {
+    check(
+        &[backup(10, FAR, None), backup(20, HOME, Some(1))],
+        &naming("10", HOME, false),
+        None,
+        None,
+    );
+}
+
+#[test]
+fn among_several_clusters_a_person_chooses() {
+    check(
+        &[
+            Backup {
+                vm: vm_id(2),
+                ..backup(5, 2, None)
+            },
+            backup(10, FAR, None),
+        ],
+        &[],
+        None,
+        None,
+    );
+}
+
+#[test]
+fn a_target_through_which_a_vm_has_not_moved_does_not_replace_its_disks() {
+    let is_taken = |view: &ClusterView, target: &str, writer| {
+        let inventory = Inventory {
+            backups: vec![backup(10, writer, None)],
+            ..Inventory::default()
+        };
+        let selection = Selection {
+            view,
+            target: &name(target),
+            inventory: &inventory,
+            at_ms: None,
+            only: &["vm1".to_owned()],
+            except: &[],
+            is_rehearsal: false,
+            of_host: "",
+        };
+        !selection.select(&inventory.backups[0], &[]).unwrap().0.is_empty()
+    };
+    let mut view = planned().view;
+    assert!(
+        transfer::settle(&view, vm_id(1), &name("far"))
+            .unwrap()
+            .apply_to(&mut view, 900)
+    );
+    assert!(is_taken(&view, "far", FAR) && !is_taken(&view, "nas", FAR));
+    assert!(
+        transfer::record_loss(&view, vm_id(1), &name("far"), "why")
+            .unwrap()
+            .apply_to(&mut view, 901)
+    );
+    assert!(is_taken(&view, "far", FAR) && !is_taken(&view, "nas", HOME));
+}

@@ -1,0 +1,183 @@
+use plasmavmc_types::{Backup, ClusterId, OperationState};
+
+use super::*;
+use crate::backups::plans_for_vm;
+use crate::backups::tests::{backed_up, backup_task, planned};
+use crate::samples::{Cluster, host_id, operation_id, vm_id};
+use crate::snapshots::tests::{change, name, with_work};
+use crate::view::HeartbeatAges;
+use crate::vms::lifecycle::admit_operation;
+use crate::vms::visible;
+
+/// The cluster of the samples.
+pub const HOME: u32 = 0;
+pub const FAR: u32 = 1;
+
+fn by(cluster: u32) -> Author {
+    Author {
+        cluster: ClusterId::from_uuid(uuid::Uuid::from_u128(cluster.into())),
+        host: format!("site{cluster}"),
+    }
+}
+
+/// Of the first VM. Its time is also its id.
+pub fn backup(at_ms: u64, cluster: u32, claim: Option<u32>) -> Backup {
+    Backup {
+        id: at_ms.to_string(),
+        vm: vm_id(1),
+        name: "vm1".to_owned(),
+        plan: "often".to_owned(),
+        consistency: String::new(),
+        created_at_ms: at_ms,
+        data_bytes: 0,
+        added_bytes: 0,
+        author: Some(by(cluster)),
+        claim: claim.map(operation_id),
+        received_at_ms: None,
+    }
+}
+
+pub fn claim(id: u32, cluster: u32, replaces: &[u32]) -> Claim {
+    Claim {
+        id: operation_id(id),
+        vm: vm_id(1),
+        author: by(cluster),
+        at_ms: 0,
+        replaces: replaces.iter().copied().map(operation_id).collect(),
+        backup: None,
+        starts: true,
+        is_released: false,
+    }
+}
+
+fn with_claims(claims: &[Claim]) -> Inventory {
+    Inventory {
+        backups: vec![backup(1, HOME, None)],
+        claims: claims.to_vec(),
+        unreadable: 0,
+    }
+}
+
+fn arrival() -> VmArrival {
+    VmArrival {
+        vm: vm_id(1),
+        backup: None,
+        is_live: false,
+        starts: true,
+    }
+}
+
+fn apply(cluster: &mut Cluster, decide: impl FnOnce(&ClusterView, VmId, &ShortName) -> Option<Transaction>) -> bool {
+    decide(&cluster.view, vm_id(1), &name("nas")).is_some_and(|write| write.apply_to(&mut cluster.view, 900))
+}
+
+fn may_start(cluster: &Cluster) -> bool {
+    let shown = visible::vm(&cluster.view, &HeartbeatAges::default(), vm_id(1));
+    let refusal = admit_operation(OperationKind::Start, &cluster.view.vms[&vm_id(1)], &[], &shown).err();
+    let is_refused = refusal.is_some_and(|it| it.reason == Reason::VmTransferred);
+    assert_eq!(is_refused, start_blocker(&cluster.view, vm_id(1)).is_some());
+    !is_refused
+}
+
+#[test]
+fn one_claim_undoes_whatever_was_forged() {
+    let view = planned().view;
+    assert_eq!(other_owner(&view, &with_claims(&[]), vm_id(1)), None);
+    for forged in [
+        vec![claim(1, FAR, &[])],
+        vec![claim(1, FAR, &[]), claim(2, HOME, &[])],
+        vec![claim(1, FAR, &[2]), claim(2, FAR, &[1]), claim(3, FAR, &[])],
+    ] {
+        let mut inventory = with_claims(&forged);
+        assert!(other_owner(&view, &inventory, vm_id(1)).is_some() && !may_prune(&view, &name("nas"), &inventory));
+        inventory
+            .claims
+            .extend(new_claims(&view, &inventory, operation_id(9), &arrival(), 0));
+        assert_eq!(other_owner(&view, &inventory, vm_id(1)), None);
+    }
+}
+
+#[test]
+fn two_claims_at_once_see_each_other() {
+    let [first, one, other] = [claim(1, HOME, &[]), claim(2, HOME, &[1]), claim(3, FAR, &[1])];
+    let alone = with_claims(&[first.clone(), one.clone()]);
+    assert!(alone.rival(&one).is_none() && alone.rival(&other).is_some());
+    let both = with_claims(&[first, one.clone(), other.clone()]);
+    assert!(both.rival(&one).is_some() && both.rival(&other).is_some());
+}
+
+#[test]
+fn a_lost_vm_is_paused_and_reported_until_it_is_reclaimed() {
+    let mut cluster = planned();
+    let lose = |view: &ClusterView, vm, target: &ShortName| record_loss(view, vm, target, "why");
+    assert!(!apply(&mut cluster, lose), "it was never the owner in this target");
+    assert!(apply(&mut cluster, settle) && apply(&mut cluster, lose));
+    let view = &cluster.view;
+    let running = cluster.clone().with_vm_state(1, ObservedState::Running);
+    assert_eq!(vms_to_pause(&running.view, host_id(1)), [vm_id(1)]);
+    assert!(!may_start(&cluster) && problems(view).len() == 1);
+    assert!(plans_for_vm(view, view.vm_record(vm_id(1)).unwrap()).is_empty());
+    assert!(
+        VmDisks::for_vm(view, vm_id(1))
+            .unwrap()
+            .admit_job(&backup_task())
+            .is_err()
+    );
+    assert!(apply(&mut cluster, settle) && may_start(&cluster) && problems(&cluster.view).is_empty());
+}
+
+#[test]
+fn a_vm_is_released_only_with_a_backup_from_after_its_last_write() {
+    let block = |cluster: &Cluster| block_starts(&cluster.view, vm_id(1), &name("nas"), true);
+    let step = |cluster: &Cluster| next_hand_over_step(&cluster.view, vm_id(1), &name("nas")).unwrap();
+    let back_up = |cluster: &mut Cluster, id| {
+        change(cluster, 1, |points| {
+            drop(points.backups.insert(name("nas"), backed_up(id)))
+        })
+    };
+    let release = |cluster: &mut Cluster, id| {
+        apply(cluster, |view, vm, target| {
+            begin_release(view, vm, target, operation_id(7), id)
+        })
+    };
+    assert!(block(&planned()).is_err() && block(&planned().with_power_off(1)).is_err());
+    let mut cluster = planned().with_power_off(1).with_vm_status(1, |status| {
+        status.volumes = planned().view.vm_record(vm_id(1)).unwrap().spec().own_volumes();
+        (status.state, status.process, status.qemu) = (ObservedState::Stopped, None, None);
+    });
+    back_up(&mut cluster, 1);
+    assert_eq!(
+        block(&with_work(cluster.clone(), OperationState::Running, backup_task())),
+        Ok(None)
+    );
+
+    assert!(block(&cluster).unwrap().unwrap().apply_to(&mut cluster.view, 900) && !may_start(&cluster));
+    assert!(step(&cluster) == HandOverStep::BackUp && !release(&mut cluster, "1"));
+    back_up(&mut cluster, 2);
+    assert!(abort_hand_over(&cluster.view, vm_id(1)).is_some() && release(&mut cluster, "2"));
+    assert!(abort_hand_over(&cluster.view, vm_id(1)).is_none());
+    assert!(apply(&mut cluster, end_release) && step(&cluster) == HandOverStep::Done && !may_start(&cluster));
+}
+
+#[test]
+fn a_vm_that_another_cluster_has_taken_is_not_released_again() {
+    let release =
+        |claims: &[Claim]| release_claim(&planned().view, &with_claims(claims), operation_id(7), &arrival(), 0);
+    let written = release(&[]).unwrap().unwrap();
+    assert_eq!(release(&[written, claim(8, FAR, &[7])]), Ok(None));
+    assert!(release(&[claim(8, FAR, &[])]).is_err());
+}
+
+#[test]
+fn a_lost_claim_does_not_set_its_vm_free_again() {
+    let mut inventory = with_claims(&[Claim {
+        is_released: true,
+        ..claim(1, HOME, &[])
+    }]);
+    inventory.backups.push(backup(2, FAR, Some(2)));
+    assert!(
+        !other_owner(&planned().view, &inventory, vm_id(1))
+            .unwrap()
+            .has_released()
+    );
+}
