@@ -53,6 +53,8 @@ enum Command {
     Clients(clients::Options),
     /// A live restore whose server is killed, and whose repository goes away.
     Restore(live_restore::Options),
+    /// Two clusters that share a backup repository.
+    Site(plasmavmc_tests::site::Options),
     /// Hundreds of VMs in one private network on one host.
     Crowd(networks::Options),
     /// What needs a Debian guest: its journal after a kill and after a stop, its health, and VLANs.
@@ -110,6 +112,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
             plasmavmc_tests::devices::run(&options).and_then(|it| print_figures(&it, it.failed == 0))
         }
         Command::Clients(options) => clients::run(&options).and_then(|it| print_figures(&it, it.failed == 0)),
+        Command::Site(options) => plasmavmc_tests::site::run(&options).and_then(|it| print_figures(&it, true)),
         Command::Restore(options) => live_restore::run(&options).and_then(|it| print_figures(&it, it.lost_writes == 0)),
         Command::Crowd(options) => {
             networks::run(&options).and_then(|report| print_figures(&report, report.is_success()))

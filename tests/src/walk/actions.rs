@@ -53,6 +53,9 @@ pub enum Action {
     Restore,
     RestoreLive,
     RestoreAs,
+    /// And takes the VM back, or reclaims it.
+    HandOver,
+    Rehearse,
     Scrub,
     Export,
     /// Nothing, for the rest of a storm. An action could repair what the cluster has to repair by itself.
@@ -63,9 +66,12 @@ impl Action {
     /// Whether a VM of this kind can come to it.
     pub fn suits(self, kind: Kind) -> bool {
         match self {
-            Self::Revert | Self::DeleteSnapshot | Self::Restore | Self::RestoreLive | Self::RestoreAs => {
-                !matches!(kind, Kind::Diskless | Kind::Raw)
-            }
+            Self::Revert
+            | Self::DeleteSnapshot
+            | Self::Restore
+            | Self::RestoreLive
+            | Self::RestoreAs
+            | Self::Rehearse => !matches!(kind, Kind::Diskless | Kind::Raw),
             _ => true,
         }
     }
@@ -99,6 +105,7 @@ impl Action {
             MigrateCold,
             Cancel,
             Restore,
+            Self::HandOver,
             RestoreLive,
         ]
         .contains(&self)
@@ -136,7 +143,8 @@ impl Action {
             // What is off or bound to hosts recovers in ways of its own.
             Self::Rest => when(vm.power_on && affinity(vm).hosts.is_empty(), 0.5, 8.0),
             // They take long, and mostly wait.
-            Self::Scrub => 0.5,
+            Self::Scrub | Self::HandOver => 0.5,
+            Self::Rehearse => when(backups == 0, 0.0, 0.3),
             _ => 1.0,
         }
     }
@@ -201,6 +209,8 @@ impl Lane<'_> {
             Action::Cancel => self.cancel(vm),
             Action::Backup => self.back_up(name),
             Action::Restore | Action::RestoreLive | Action::RestoreAs => self.restore(action, name),
+            Action::HandOver => self.hand_over(vm),
+            Action::Rehearse => self.act(&format!("backup rehearse {name}")),
             Action::Scrub => self.scrub(name),
             Action::Export => self.export(vm),
             Action::Rest => Ok(self.rest()),
@@ -423,6 +433,43 @@ impl Lane<'_> {
             }
             _ => self.replace_disks(&format!("{command} --discard-undo"), contents),
         }
+    }
+
+    /// The ledger is not told, because the guest has to find all its writes.
+    fn hand_over(&mut self, vm: &Vm) -> Step {
+        let (walk, name) = (self.walk, &vm.name);
+        let mut outcome = self.act(&format!("backup hand-over {name}"))?;
+        if matches!(outcome, Outcome::Refused(_)) {
+            return Ok(outcome);
+        }
+        if outcome.is_done() {
+            let flags = self.one_of(&[
+                "reclaim",
+                "take-over --discard-undo",
+                "take-over --discard-undo --copy-first",
+            ]);
+            self.subject.snapshots.retain(|_, _| flags == "reclaim");
+            outcome = self.act(&format!("backup {flags} {name}"))?;
+        }
+        if !outcome.is_done() {
+            self.subject.power_on = None;
+            let is_back = || {
+                let Outcome::Done(states) = walk.world.query("backup status") else {
+                    return false;
+                };
+                let mut states = states.as_array().into_iter().flatten();
+                !states.any(|it| it["vm_name"] == **name && it["transfer"].as_str().is_some_and(|it| !it.is_empty()))
+            };
+            let reclaim = || {
+                walk.world
+                    .command(name, &format!("backup reclaim {name} --force --timeout 10s"))
+                    .to_string()
+            };
+            walk.weather
+                .wait(|| is_back().then_some(()).ok_or_else(reclaim))
+                .map_err(|text| (Category::Stuck, text))?;
+        }
+        Ok(outcome)
     }
 
     /// No fault damages more than one copy.

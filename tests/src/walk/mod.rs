@@ -13,14 +13,14 @@
 //! A seed fixes the choices, not the timing, so a failure keeps its history and its logs.
 
 mod actions;
-mod cheap_key;
-mod console;
+pub(crate) mod cheap_key;
+pub(crate) mod console;
 mod coverage;
 mod disks;
 mod faults;
 mod judge;
 mod lane;
-mod ledger;
+pub(crate) mod ledger;
 mod record;
 mod weather;
 mod world;

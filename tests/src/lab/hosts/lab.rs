@@ -129,6 +129,13 @@ impl Lab {
         self.links.lock().set_cuts(&self.switch, BTreeSet::new())
     }
 
+    /// Limits what the switch sends to a host.
+    pub fn limit_inbound(&self, host: usize, mbit: u32) -> Result<(), LabError> {
+        let port = super::links::port_name(host);
+        let batch = format!("qdisc add dev {port} root tbf rate {mbit}mbit burst 32k latency 50ms\n");
+        self.switch.run_with_input("tc", "iproute2", &["-batch", "-"], &batch)
+    }
+
     /// Runs a future on a runtime whose threads are in the switch's network: sockets opened there reach the hosts.
     pub fn run<F>(&self, future: F) -> F::Output
     where

@@ -25,7 +25,7 @@ mod slow {
     use plasmavmc_tests::snapshots::run_script;
 
     use crate::cluster::snapshots::with;
-    use crate::cluster::webhook::Receiver;
+    use plasmavmc_tests::webhook::Receiver;
 
     /// Shorter than the five minutes after which any problem is an alert.
     const ALERT_TIMEOUT: Duration = Duration::from_secs(200);

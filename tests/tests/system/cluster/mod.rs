@@ -26,7 +26,6 @@ mod resync;
 mod snapshots;
 mod usage;
 pub mod vms;
-mod webhook;
 mod zones;
 
 use std::time::Duration;

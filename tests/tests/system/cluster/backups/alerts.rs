@@ -8,7 +8,7 @@ mod slow {
     use plasmavmc_tests::snapshots::run_script;
 
     use crate::cluster::snapshots::with;
-    use crate::cluster::webhook::Receiver;
+    use plasmavmc_tests::webhook::Receiver;
 
     /// A plan with an interval of a minute is overdue after two.
     const ALERT_TIMEOUT: Duration = Duration::from_secs(240);

@@ -4,6 +4,7 @@ pub mod alerts;
 
 use plasmavmc_proto::api::DiskDiscard;
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::site;
 use plasmavmc_tests::snapshots::{UNPACK_SCRIPT, run_script};
 
 use super::snapshots::{PUT, with, with_disk};
@@ -43,6 +44,16 @@ fn a_device_on_the_share_of_a_target_is_not_opened() {
              refuses 'Permission denied' plasmavmc backup target check nas; umount -l mounted";
         run_script(cluster, 0, steps).await.map(drop)
     });
+}
+
+#[test]
+fn a_vm_is_taken_over_paused_at_its_old_site_and_handed_back() {
+    site::run(&site::Options {
+        case: site::Case::Commands,
+        rounds: 1,
+        seed: 1,
+    })
+    .unwrap();
 }
 
 mod slow {

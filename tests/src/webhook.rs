@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::lab::cluster::{NamespaceCluster, until};
+use crate::snapshots::run_script;
 use anyhow::Result;
 use parking_lot::Mutex;
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
-use plasmavmc_tests::snapshots::run_script;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
