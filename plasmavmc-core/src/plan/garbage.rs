@@ -1,10 +1,13 @@
 //! Garbage collection of finished operations, and of the records of dropped images and kept disks. Old requests and
 //! decisions are removed by the code that runs the plan, because a view does not contain all of them.
 
+use plasmavmc_types::{DiskTask, Operation, Task};
+
 use super::{ControlActionKind, ControlPlanner};
 use crate::operations::workflow;
 use crate::stored::Key;
 use crate::transaction::Transaction;
+use crate::view::Stored;
 
 const OPERATION_RETENTION_MS: u64 = 24 * 3600 * 1000;
 const MAX_OPERATIONS: usize = 1000;
@@ -55,7 +58,15 @@ impl ControlPlanner<'_> {
             .operations
             .values()
             .filter(|operation| operation.value.is_finished() && !needed.contains(&operation.value.id));
-        let operations = operations.map(|operation| {
+        // Each has a limit of its own, so that backups every few minutes do not push out what people have done.
+        let (routine, others): (Vec<_>, Vec<_>) = operations.partition(|it| is_routine(&it.value));
+        let mut old = self.old_among(others);
+        old.extend(self.old_among(routine));
+        old
+    }
+
+    fn old_among(&self, operations: Vec<&Stored<Operation>>) -> Vec<GcCandidate> {
+        let operations = operations.into_iter().map(|operation| {
             let key = Key::for_operation(&operation.value);
             (operation.value.updated_at_ms, key, operation.revision)
         });
@@ -78,6 +89,10 @@ impl ControlPlanner<'_> {
             .map(|(_, ended)| ended)
             .collect()
     }
+}
+
+fn is_routine(operation: &Operation) -> bool {
+    matches!(&operation.task, Task::Disks { work: DiskTask::Backup { plan, .. }, .. } if plan.is_some())
 }
 
 /// The oldest records, if there are too many.

@@ -369,6 +369,16 @@ fn old_operations_are_let_go_of() {
     let actions = check(&many, &[ControlActionKind::CollectGarbage]);
     assert_eq!(actions[0].change.deletes.len(), 51);
     assert_eq!(actions[0].change.deletes[0], Key::Operation(operation_id(1)));
+    let mut backups = many;
+    for backup in backups.view.operations.values_mut().skip(1) {
+        let work = plasmavmc_types::DiskTask::Backup {
+            target: "far".parse().unwrap(),
+            plan: "often".parse().ok(),
+        };
+        let (vm, name) = (vm_id(1), "db".parse().unwrap());
+        backup.value.task = plasmavmc_types::Task::Disks { vm, name, work };
+    }
+    assert_eq!(plan_of(&backups), []);
 }
 
 #[test]
