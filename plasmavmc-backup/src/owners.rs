@@ -12,6 +12,10 @@ use crate::read::{OpenRepository, parse_backup, read_each};
 
 pub const CLAIM_TAG: &str = "plasmavmc-claim";
 
+pub fn now_ms() -> u64 {
+    jiff::Timestamp::now().as_millisecond().unsigned_abs()
+}
+
 pub fn parse_claims(snapshot: &SnapshotFile) -> serde_json::Result<Vec<Claim>> {
     let text = snapshot
         .description
@@ -42,7 +46,7 @@ pub fn list<S: Open>(
             Err(_) => found.unreadable += 1,
         }
     }
-    found.backups.sort_by_key(|backup| backup.created_at_ms);
+    found.sort(now_ms());
     Ok((found, snapshots))
 }
 
@@ -59,6 +63,7 @@ pub fn list_with_arrivals(opened: &OpenRepository, backend: &MonitoredBackend) -
             Err(error) => return Err(BackupError::Target(error.to_string())),
         }
     }
+    found.sort(now_ms());
     Ok(found)
 }
 

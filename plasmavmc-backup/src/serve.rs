@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use jiff::{Timestamp, Zoned};
+use jiff::Zoned;
 use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
 use plasmavmc_types::{ClusterId, Inventory, Repository, Retention, VmId};
 use rustic_core::repofile::{Chunker, SnapshotFile};
@@ -134,7 +134,7 @@ fn handle_request(
         } => {
             let (inventory, mut snapshots) = owners::list(&opened, &backend)?;
             owners::check_owner(&inventory, &ids, cluster)?;
-            let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+            let now_ms = owners::now_ms();
             snapshots.retain(|it| {
                 parse_backup(it).is_some_and(|it| ids.contains(&it.vm) && may_expire(&inventory, &it, cluster, now_ms))
             });
@@ -219,7 +219,9 @@ fn expired_backups_of(
 }
 
 /// Returns the backups that are not to be kept.
-fn apply_retention(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
+fn apply_retention(mut snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
+    // It must not take the place of a real one.
+    snapshots.retain(|it| !parse_backup(it).is_some_and(|it| it.is_from_the_future(owners::now_ms())));
     let count = |count: u32| Some(i32::try_from(count).unwrap_or(i32::MAX));
     let mut options = KeepOptions::default();
     // Whatever is asked, the newest one stays.
@@ -241,6 +243,7 @@ pub fn prune_repository(opened: &OpenRepository) -> Result<(), BackupError> {
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
     use jiff::tz::TimeZone;
 
     use super::*;
@@ -257,7 +260,15 @@ mod tests {
             snapshot.tags.add(format!("plan={plan}"));
             snapshot
         };
-        let all = [(1, 9, "daily"), (2, 1, "other"), (3, 1, "daily"), (4, 2, "daily")].map(backup);
+        let future = (Timestamp::now().as_second() + 86_400, 2, "daily");
+        let all = [
+            (1, 9, "daily"),
+            (2, 1, "other"),
+            (3, 1, "daily"),
+            (4, 2, "daily"),
+            future,
+        ]
+        .map(backup);
         let expired = expired_backups_of(all.to_vec(), &[id(1), id(2)], "daily", Retention::default()).unwrap();
         let seconds: Vec<i64> = expired.iter().map(|it| it.time.timestamp().as_second()).collect();
         assert_eq!(seconds, [3]);

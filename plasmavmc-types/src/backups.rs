@@ -183,6 +183,19 @@ pub struct Backup {
     pub received_at_ms: Option<u64>,
 }
 
+impl Backup {
+    /// When it was made, as far as that can be known. It cannot be newer than its file.
+    pub fn state_at_ms(&self) -> u64 {
+        self.created_at_ms.min(self.received_at_ms.unwrap_or(u64::MAX))
+    }
+
+    /// Whether a wrong clock or a forger has dated it. It would otherwise stay the newest one.
+    pub fn is_from_the_future(&self, now_ms: u64) -> bool {
+        const CLOCK_TOLERANCE_MS: u64 = 3_600_000;
+        self.state_at_ms() > now_ms.saturating_add(CLOCK_TOLERANCE_MS)
+    }
+}
+
 /// Everything in a backup except the disk contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupManifest {

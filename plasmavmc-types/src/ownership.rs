@@ -47,7 +47,7 @@ pub struct Claim {
 /// What a repository contains.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
-    /// Oldest first.
+    /// Oldest first, see [`Self::sort`].
     pub backups: Vec<Backup>,
     pub claims: Vec<Claim>,
     /// How many of restic's snapshots are damaged.
@@ -79,6 +79,12 @@ impl fmt::Display for Owner<'_> {
 }
 
 impl Inventory {
+    /// A backup from the future comes first, so that it is never taken for the newest one.
+    pub fn sort(&mut self, now_ms: u64) {
+        self.backups
+            .sort_by_key(|it| (!it.is_from_the_future(now_ms), it.state_at_ms()));
+    }
+
     pub fn claims_of(&self, vm: VmId) -> impl Iterator<Item = &Claim> {
         self.claims.iter().filter(move |claim| claim.vm == vm)
     }

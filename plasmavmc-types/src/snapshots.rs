@@ -93,6 +93,20 @@ pub struct LiveRestore {
     pub problem: Option<String>,
 }
 
+impl LiveRestore {
+    pub fn new(job: OperationId, target: ShortName, saved: &crate::BackupManifest) -> Self {
+        Self {
+            job,
+            target,
+            backup: saved.backup.id.clone(),
+            sizes: saved.sizes.clone(),
+            data_bytes: saved.backup.data_bytes,
+            copied_bytes: 0,
+            problem: None,
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubReport {

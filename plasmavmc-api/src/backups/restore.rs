@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::boot_test::{self, Evidence};
-use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::backups::targets::find_target;
 use plasmavmc_core::backups::transfer::check_owner;
+use plasmavmc_core::backups::{is_temporary_vm, restored};
 use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
@@ -271,7 +271,13 @@ pub fn plan_new_vm(
     saved: &BackupManifest,
 ) -> Result<(HostId, VmRecord, Vec<String>), ApiError> {
     let (record, notes) = VmRestore::new(view, (vm, name), work, saved.backup.vm).build_vm_record(view, saved)?;
-    Ok((restored::choose_host(view, ages, &record, None)?, record, notes))
+    let data_bytes = if is_temporary_vm(&record) {
+        0
+    } else {
+        saved.backup.data_bytes
+    };
+    let host = restored::choose_host_with_space(view, ages, &record, None, data_bytes)?;
+    Ok((host, record, notes))
 }
 
 /// Fails if the caller has not named the VM to replace, or is wrong about whether its host is online.

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use futures::{StreamExt, TryStreamExt, stream};
 use plasmavmc_core::admission::stand_ins::draft_networks;
 use plasmavmc_core::backups::restored::{self, RestoreMode};
-use plasmavmc_core::backups::take_over::{SelectedVm, Selection, lan_notes};
+use plasmavmc_core::backups::take_over::{SelectedVm, Selection, file_notes, lan_notes};
 use plasmavmc_core::backups::{boot_test, rehearsal, transfer};
 use plasmavmc_core::operations::sites;
 use plasmavmc_core::operations::workflow::{WorkflowBuilder, check_admission};
@@ -19,8 +19,8 @@ use plasmavmc_proto::api::{TakeOverOptions, TakeOverPlan, TakeOverVm};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Transaction, new_operation_id};
 use plasmavmc_types::{
-    BackupManifest, DesiredPower, DiskTask, HostId, Inventory, NicNetwork, OperationId, Placement, Reason,
-    SettingsRestore, ShortName, SiteAction, VmArrival, VmRecord, WorkAction, Workflow, WorkflowKind,
+    Backup, BackupManifest, DesiredPower, DiskTask, HostId, Inventory, LiveRestore, NicNetwork, OperationId, Placement,
+    Reason, SettingsRestore, ShortName, SiteAction, VmArrival, VmId, VmRecord, WorkAction, Workflow, WorkflowKind,
 };
 
 use super::restore::{check_disks_fit, plan_new_vm, read_manifest};
@@ -98,7 +98,7 @@ impl SavedVm {
         TakeOverVm {
             name: self.name(),
             backup: self.backup().unwrap_or_default(),
-            backup_at_ms: self.selected.backup.as_ref().map_or(0, |it| it.created_at_ms),
+            backup_at_ms: self.selected.backup.as_ref().map_or(0, Backup::state_at_ms),
             starts: self.starts,
             runs_in: self
                 .selected
@@ -118,8 +118,8 @@ fn occupy(draft: &mut ClusterView, record: &VmRecord, host: HostId, starts: bool
     Transaction::new().create_vm(record.clone()).apply_to(draft, revision);
     if starts {
         draft.put(Entry::from(record.with_desired_power(DesiredPower::On)?), revision);
-        draft.put(Entry::Placement(record.id(), Placement::first(host)), revision);
     }
+    draft.put(Entry::Placement(record.id(), Placement::first(host)), revision);
     Ok(())
 }
 
@@ -141,6 +141,7 @@ impl TakeOver {
             is_rehearsal: options.is_rehearsal,
             of_host: &options.of_host,
             target: &target,
+            now_ms: wall_ms(),
         };
         let is_watched = view
             .backup_targets
@@ -317,6 +318,14 @@ impl TakeOver {
         Ok(())
     }
 
+    /// Lets the next VMs find the space for the disks of this one taken.
+    fn occupy_pool(&self, draft: &mut ClusterView, vm: VmId, saved: &BackupManifest) {
+        let restore = LiveRestore::new(new_operation_id(), self.target.clone(), saved);
+        if let Some(write) = snapshots::edit_restore_points(draft, vm, |points| points.live_restore = Some(restore)) {
+            write.apply_to(draft, draft.revision.max(1));
+        }
+    }
+
     /// For a VM that this cluster still has, as `record`.
     fn draft_return(
         &self,
@@ -335,6 +344,11 @@ impl TakeOver {
             if check_disks_fit(&disks, saved).is_err() {
                 return refuse("it has more or larger disks now than it had here: delete the old VM first");
             }
+            if let Some(why) =
+                snapshots::space::check_restore(draft, disks.host, record.spec(), saved.backup.data_bytes)
+            {
+                return refuse(&why);
+            }
             if !self.options.discard_undo {
                 let work = DiskTask::Restore {
                     target: self.target.clone(),
@@ -344,6 +358,14 @@ impl TakeOver {
                 snapshots::check_keeps_undo(draft, id, &work)?;
             }
             notes.push("it keeps its settings here. Its old disks stay for a day, as the snapshot undo".to_owned());
+            let points = snapshots::restore_points(draft, id);
+            notes.extend(
+                points
+                    .snapshots
+                    .iter()
+                    .map(|it| format!("its snapshot {} is deleted with them", it.name)),
+            );
+            self.occupy_pool(draft, id, saved);
         }
         if vm.starts && record.power() == DesiredPower::Off {
             let host = restored::choose_host(draft, ages, record, None)?;
@@ -387,14 +409,22 @@ impl TakeOver {
                 (restored::choose_host(draft, ages, &record, None)?, record, notes)
             }
         };
-        notes.extend(lan_notes(draft, record.spec()));
+        notes.extend(
+            lan_notes(draft, record.spec())
+                .into_iter()
+                .chain(file_notes(record.spec())),
+        );
         if vm.has_outside_disk() {
             notes.push("it stays stopped, because it has a disk that is in no backup".to_owned());
         }
         if vm.manifest.is_some() && plasmavmc_core::backups::plans_for_vm(draft, &record).is_empty() {
             notes.push("no plan backs it up in this cluster".to_owned());
         }
-        occupy(draft, &record, host, vm.starts).map(|()| notes)
+        occupy(draft, &record, host, vm.starts)?;
+        if let Some(saved) = &vm.manifest {
+            self.occupy_pool(draft, id, saved);
+        }
+        Ok(notes)
     }
 
     fn plan_rehearsal(
@@ -433,8 +463,12 @@ impl TakeOver {
                 .add_next_stage(saved.name(), self.action(SiteAction::CheckBoot { vm, has_seen_agent }))
                 .stage = self.vms.len() + 1;
         }
+        let is_complete = self.options.vms.is_empty() && self.options.except.is_empty() && self.options.at_ms == 0;
         items
-            .add_next_stage("the rehearsal", self.action(SiteAction::EndRehearsal { rehearsal }))
+            .add_next_stage(
+                "the rehearsal",
+                self.action(SiteAction::EndRehearsal { rehearsal, is_complete }),
+            )
             .is_cleanup = true;
         Ok(())
     }

@@ -144,6 +144,8 @@ async fn watch_other_cluster(member: &Member, name: &ShortName, inventory: &Inve
                 .then(|| "it is watched, but no plan of another cluster writes to it".to_owned());
             it.overdue = watch::overdue_text(it, &ages).or(empty);
         }
+        // No later rehearsal would clear a failure.
+        target.rehearsal.take_if(|_| ages.is_empty() && has_taken_over);
     })
     .await?;
     if !ages.is_empty()

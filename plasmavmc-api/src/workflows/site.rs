@@ -54,7 +54,7 @@ pub async fn run(item: &ItemContext<'_>, target: &ShortName, action: &SiteAction
                 .await?;
             Ok(evidence.description().to_owned())
         }
-        SiteAction::EndRehearsal { rehearsal } => site.await_removal(*rehearsal).await,
+        SiteAction::EndRehearsal { rehearsal, .. } => site.await_removal(*rehearsal).await,
     }
 }
 

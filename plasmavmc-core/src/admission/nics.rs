@@ -26,7 +26,9 @@ fn problem(view: &ClusterView, spec: &VmSpec, nic: &Nic) -> Option<(&'static str
     let is_bridged = private.is_none() && nic.network != NicNetwork::User;
     let is_vlan = network.is_some_and(|it| matches!(&it.kind, NetworkKind::Lan(lan) if lan.vlan.is_some()));
     let bridged_field = if nic.vlans.is_empty() { "any_mac" } else { "vlans" };
-    let (field, problem) = if nic.needs_bridge() && !is_bridged {
+    let (field, problem) = if private.is_some_and(|it| it.stand_in.is_some()) {
+        ("network", "belongs to a rehearsal, which has to stay isolated")
+    } else if nic.needs_bridge() && !is_bridged {
         (
             bridged_field,
             "is set, but only a card in a bridged network can have it",

@@ -495,6 +495,11 @@ pub fn edit_target(
 /// Only a full check clears a problem that begins like this, and nothing else replaces it.
 const DAMAGED_PREFIX: &str = "its data is damaged";
 
+pub fn is_damaged(view: &ClusterView, target: &ShortName) -> bool {
+    let target = view.backup_targets.get(target);
+    target.is_some_and(|it| it.value.problem.starts_with(DAMAGED_PREFIX))
+}
+
 fn record_target_failure(target: &mut BackupTarget, work: RepositoryTask, is_damage: bool, text: &str) {
     target.problem = match work {
         RepositoryTask::WeeklyCheck | RepositoryTask::Check { reads_data: true } if is_damage => {

@@ -7,12 +7,13 @@
 
 use plasmavmc_types::{
     HostId, LabelKey, LabelValue, NicNetwork, OperationId, OperationState, PrivateNetwork, RehearsalResult, ShortName,
-    SiteAction, StandIn, ValidationError, VmId, VmName, VmRecord, VmSpec, VmSpecFields, WorkAction, WorkItem, Workflow,
+    SiteAction, StandIn, ValidationError, VmId, VmName, VmRecord, VmSpec, VmSpecFields, WorkAction, Workflow,
 };
 
 use super::edit_target;
 use super::restored::uses_network;
 use crate::networks::addresses::vms_with_mac;
+use crate::operations::OperationResult;
 use crate::snapshots::is_first_online_host;
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -34,19 +35,14 @@ pub fn guest_name(record: &VmRecord) -> VmName {
         .unwrap_or_else(|| record.spec().name.clone())
 }
 
-fn last_item(workflow: &Workflow) -> Option<(&WorkItem, &ShortName, OperationId)> {
-    let item = workflow.items.last()?;
-    match &item.action {
-        WorkAction::Site(target, SiteAction::EndRehearsal { rehearsal }) => Some((item, target, *rehearsal)),
-        _ => None,
-    }
-}
-
 fn open_rehearsals(view: &ClusterView) -> impl Iterator<Item = (OperationId, &Workflow)> {
     view.unfinished_operations().filter_map(|operation| {
         let workflow = operation.workflow()?;
-        let (item, _, rehearsal) = last_item(workflow)?;
-        (item.state == OperationState::Pending).then_some((rehearsal, workflow))
+        let item = workflow.items.last().filter(|it| it.state == OperationState::Pending)?;
+        match item.action {
+            WorkAction::Site(_, SiteAction::EndRehearsal { rehearsal, .. }) => Some((rehearsal, workflow)),
+            _ => None,
+        }
     })
 }
 
@@ -129,9 +125,19 @@ pub fn record_result(view: &ClusterView, target: &ShortName, failure: Option<Str
     })
 }
 
-/// The target of a workflow, if it is a rehearsal.
-pub fn target_of(workflow: &Workflow) -> Option<&ShortName> {
-    last_item(workflow).map(|(_, target, _)| target)
+/// Notes the end of a workflow in its target, if it is a rehearsal that says something about all VMs.
+pub fn record_end(
+    view: &ClusterView,
+    workflow: &Workflow,
+    outcome: &OperationResult,
+    now_ms: u64,
+) -> Option<Transaction> {
+    let WorkAction::Site(target, SiteAction::EndRehearsal { is_complete: true, .. }) = &workflow.items.last()?.action
+    else {
+        return None;
+    };
+    let failure = outcome.as_ref().err().map(|error| error.message.clone());
+    Some(record_result(view, target, failure, now_ms))
 }
 
 #[cfg(test)]

@@ -358,17 +358,32 @@ pub fn choose_host(
     record: &VmRecord,
     only: Option<HostId>,
 ) -> Result<HostId, Rejection> {
+    choose_host_with_space(view, heartbeat_ages, record, only, 0)
+}
+
+/// The same, among the hosts whose pool can hold this much data.
+pub fn choose_host_with_space(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    record: &VmRecord,
+    only: Option<HostId>,
+    data_bytes: u64,
+) -> Result<HostId, Rejection> {
+    let is_meant = |host| only.is_none_or(|only| only == host);
+    let lack = |host| snapshots::space::check_restore(view, host, record.spec(), data_bytes);
     let mut draft = view.clone();
     draft.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
     let (scheduler, loads) = (Scheduler::new(&draft, heartbeat_ages), ClusterLoad::new(&draft));
     let query = scheduler.placement_query(&loads, record.id());
     let chosen = query
         .as_ref()
-        .and_then(|query| query.choose_host_where(|host| only.is_none_or(|only| only == host)));
+        .and_then(|query| query.choose_host_where(|host| is_meant(host) && lack(host).is_none()));
     chosen.map(|chosen| chosen.host).ok_or_else(|| {
         let verdicts = query.iter().flat_map(|query| query.evaluate_hosts());
-        let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
-        let each: Vec<String> = verdicts.map(|it| it.describe()).collect();
+        let verdicts = verdicts.filter(|verdict| is_meant(verdict.host));
+        let each: Vec<String> = verdicts
+            .map(|it| lack(it.host).unwrap_or_else(|| it.describe()))
+            .collect();
         let message = format!("no host can run VM {}: {}", record.spec().name, each.join("; "));
         rejection(Reason::NoHost, message)
     })

@@ -4,11 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{Author, Backup, Inventory, NicNetwork, Reason, ShortName, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{
+    Author, Backup, DiskLocation, Inventory, NicNetwork, Owner, Reason, ShortName, VmId, VmRecord, VmSpec,
+};
 
 use super::{backup_state, transfer};
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
+
+const IS_HERE: &str = "it is in this cluster already";
 
 #[derive(Debug, Clone, Copy)]
 pub struct Selection<'a> {
@@ -23,6 +27,7 @@ pub struct Selection<'a> {
     pub is_rehearsal: bool,
     /// A host of the cluster that is meant, or empty.
     pub of_host: &'a str,
+    pub now_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,15 +163,21 @@ impl<'a> Selection<'a> {
         if self.is_rehearsal || !self.is_here(vm) || self.has_arrived(vm) {
             return None;
         }
+        let is_offered = |it: Owner<'_>| it.has_released() && it.author.cluster != self.view.settings().id;
         match (
             self.view.vms[&vm].transfer(),
             transfer::other_owner(self.view, self.inventory, vm),
         ) {
+            // It may come back another way than it has left, even before this cluster has noticed that.
+            (_, Some(owner)) if is_offered(owner) && !self.only.is_empty() => None,
             (Some(left), _) => (left.target != *self.target)
                 .then_some("it has left through another target: take it over from that one"),
             (None, Some(_)) if transfer::can_lose(self.view, vm, self.target) => None,
+            (None, Some(owner)) if is_offered(owner) => {
+                Some("it was handed over, but this cluster has it, too. Name it to replace its disks here")
+            }
             (None, Some(_)) => Some("it is in this cluster already. To back it up to this target, reclaim it there"),
-            (None, None) => Some("it is in this cluster already"),
+            (None, None) => Some(IS_HERE),
         }
     }
 
@@ -210,14 +221,7 @@ impl<'a> Selection<'a> {
             {
                 why
             } else if has_disks && backup.is_none() {
-                let why = "its backup is not in the repository. If there are older ones, specify a time";
-                if !only.is_empty() {
-                    return Err(rejection(
-                        Reason::TakeOverBlocked,
-                        format!("VM {name} cannot be restored: {why}"),
-                    ));
-                }
-                why
+                "its backup is not in the repository. If there are older ones, specify a time"
             } else {
                 let unclaimed = source
                     .author
@@ -238,6 +242,10 @@ impl<'a> Selection<'a> {
                 });
                 continue;
             };
+            if !only.is_empty() && why != IS_HERE {
+                let message = format!("VM {name} cannot be restored: {why}");
+                return Err(rejection(Reason::TakeOverBlocked, message));
+            }
             notes.push(format!("VM {name} is left out: {why}"));
         }
         notes.extend(self.warnings(source));
@@ -252,8 +260,29 @@ impl<'a> Selection<'a> {
             "an attacker who has the key can forge the time of a backup. Open the repository as a directory to go by the time \
              of arrival".to_owned()
         });
-        damage.into_iter().chain(forgery)
+        let early = self.backups().filter(|it| it.is_from_the_future(self.now_ms)).count();
+        let future = (early > 0).then(|| {
+            format!(
+                "{early} of the backups are dated in the future, and count as the oldest. Check the clock of this host"
+            )
+        });
+        damage.into_iter().chain(forgery).chain(future)
     }
+}
+
+/// The files that a VM names by their paths, and that no backup has.
+pub fn file_notes(spec: &VmSpec) -> impl Iterator<Item = String> {
+    let files = spec.disk_locations().filter_map(|location| match location {
+        DiskLocation::File { path } => Some(path),
+        DiskLocation::Volume { .. } => None,
+    });
+    let boots = spec
+        .direct_boot
+        .iter()
+        .flat_map(|it| it.initrd.iter().chain([&it.kernel]));
+    files
+        .chain(boots)
+        .map(|path| format!("it starts only on a host that has the file {}", path.display()))
 }
 
 /// What a VM leaves behind in the LAN of its old site.

@@ -188,6 +188,14 @@ pub fn new_claims(
 
 /// Refuses a VM whose backup would not have all its data.
 pub(crate) fn check_can_leave(view: &ClusterView, vm: VmId) -> Result<VmDisks<'_>, Rejection> {
+    if let Some(record) = view.vm_record(vm).filter(|it| it.spec().own_volumes().is_empty()) {
+        let message = format!(
+            "VM {} has no disks in a pool, so it has no backups to hand over. Stop it here. Then reclaim it in the other \
+             cluster, or take it over there",
+            record.spec().name
+        );
+        return Err(rejection(Reason::NoDisks, message));
+    }
     let disks = VmDisks::for_vm(view, vm)?;
     check_disks_settled(&view.vms[&vm])?;
     let spec = disks.record.value.spec();

@@ -1,8 +1,8 @@
 //! When a host looks into a repository: for other owners of this cluster's VMs, and for the backups of another cluster.
 
-use plasmavmc_types::{BackupPlan, HostId, Inventory, ShortName, TargetWatch, VmRecord};
+use plasmavmc_types::{BackupPlan, DesiredPower, HostId, Inventory, ShortName, TargetWatch, VmRecord};
 
-use super::{DAY_MS, backup_state, format_minutes, transfer};
+use super::{DAY_MS, backup_state, format_minutes, has_data_to_back_up, transfer};
 use crate::snapshots::is_first_online_host;
 use crate::view::ClusterView;
 
@@ -46,7 +46,7 @@ pub fn interval_ms(view: &ClusterView, name: &ShortName, host: HostId) -> Option
     is_ours.then(|| intervals.fold(DAY_MS, u64::min))
 }
 
-/// The VMs of another cluster that its plans back up, each with the age of its last backup. `saved` and `plans`
+/// The VMs of another cluster that its plans back up, each with the time since its last backup. `saved` and `plans`
 /// are all that it has.
 pub fn foreign_ages<'a>(
     view: &ClusterView,
@@ -55,15 +55,19 @@ pub fn foreign_ages<'a>(
     plans: &[(ShortName, BackupPlan)],
     now_ms: u64,
 ) -> Vec<(u64, &'a VmRecord)> {
+    let writes_here = |name: &ShortName| inventory.backups.iter().any(|it| it.plan == name.as_str());
     let age = |record: &'a VmRecord| {
-        transfer::other_owner(view, inventory, record.id()).filter(|owner| !owner.has_released())?;
-        let backups = || inventory.backups.iter().filter(|it| it.vm == record.id());
-        plans.iter().find(|(name, plan)| {
-            plan.covers_vm(record.id(), record.spec()) && backups().any(|it| it.plan == name.as_str())
-        })?;
+        let (vm, mut plans) = (record.id(), plans.iter());
+        let (_, plan) = plans.find(|(name, plan)| plan.covers_vm(vm, record.spec()) && writes_here(name))?;
         // A time in the future must not silence the alarm.
-        let times = backups().map(|it| it.created_at_ms.min(it.received_at_ms.unwrap_or(u64::MAX)));
-        Some((times.map(|at_ms| now_ms.abs_diff(at_ms)).min()?, record))
+        let backups = inventory.backups.iter().filter(|it| it.vm == vm);
+        let Some(age_ms) = backups.map(|it| now_ms.abs_diff(it.state_at_ms())).min() else {
+            let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
+            let is_missed = has_data_to_back_up(record) && record.power() == DesiredPower::On;
+            return (is_missed && !view.vms.contains_key(&vm)).then(|| (now_ms.abs_diff(since_ms), record));
+        };
+        transfer::other_owner(view, inventory, vm).filter(|owner| !owner.has_released())?;
+        Some((age_ms, record))
     };
     saved.iter().filter_map(age).collect()
 }
@@ -77,7 +81,7 @@ pub fn overdue_text(watch: &TargetWatch, ages: &[(u64, &VmRecord)]) -> Option<St
         "Look at the status of that cluster"
     };
     Some(format!(
-        "the backups of {} of the other cluster's {} VMs are overdue. The last one of VM {} was {} ago. {advice}",
+        "the backups of {} of the other cluster's {} VMs are overdue. VM {} has had none for {}. {advice}",
         late().count(),
         ages.len(),
         oldest.spec().name,

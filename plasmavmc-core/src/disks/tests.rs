@@ -339,7 +339,9 @@ fn with_headroom(vms: u32, headroom_mb: [u64; 2]) -> Cluster {
     for (host, headroom_mb) in (1..).zip(headroom_mb) {
         let place = serde_json::json!({ "directory": "/pool", "size_mb": 1000, "free_mb": 125 + headroom_mb });
         let places = [("default".parse().unwrap(), serde_json::from_value(place).unwrap())];
-        cluster = cluster.with_host(host, |fields| fields.facts.pool_places = places.into());
+        cluster = cluster.with_host(host, |fields| {
+            (fields.facts.pools, fields.facts.pool_places) = (vec!["default".parse().unwrap()], places.into());
+        });
     }
     cluster
 }
@@ -373,6 +375,28 @@ fn a_disk_does_not_grow_by_what_fits_on_only_one_host() {
         [8, 78, 2000].map(|size_mb| check([100, 70], size_mb)),
         [None, None, None]
     );
+}
+
+#[test]
+fn a_restore_goes_to_a_host_that_has_space_beside_the_other_restores() {
+    let mut cluster = with_headroom(1, [500, 70]);
+    let record = cluster.clone().with_custom_vm(2, |it| it.disks = vec![disk("root")]);
+    let record = record.view.vm_record(vm_id(2)).unwrap();
+    let choose = |cluster: &Cluster, mb: u64| {
+        crate::backups::restored::choose_host_with_space(&cluster.view, &cluster.heard, record, None, mb << 20)
+    };
+    assert_eq!(choose(&cluster, 70), Ok(host_id(2)));
+    assert_eq!(choose(&cluster, 400), Ok(host_id(1)));
+    let restore = serde_json::json!({
+        "job": operation_id(1), "target": "nas", "backup": "", "sizes": {}, "data_bytes": 300 << 20, "copied_bytes": 100 << 20,
+    });
+    let begun = crate::snapshots::edit_restore_points(&cluster.view, vm_id(1), |points| {
+        points.live_restore = serde_json::from_value(restore).unwrap();
+    });
+    assert!(begun.unwrap().apply_to(&mut cluster.view, 1000));
+    assert_eq!(choose(&cluster, 300), Ok(host_id(1)));
+    let why = choose(&cluster, 400).unwrap_err().message;
+    assert!(why.contains("625 MiB free, 725 MiB required with the VMs"), "{why}");
 }
 
 #[test]

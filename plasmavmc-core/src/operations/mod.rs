@@ -228,9 +228,7 @@ pub fn finish_operation(
     let mut ended = operation.with_state(final_state(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
     let write = match (&mut ended.task, outcome) {
         (Task::Workflow(ended), _) => {
-            let failure = outcome.as_ref().err().map(|error| error.message.clone());
-            let result = backups::rehearsal::target_of(ended)
-                .map(|target| backups::rehearsal::record_result(view, target, failure, now_ms));
+            let result = backups::rehearsal::record_end(view, ended, outcome, now_ms);
             workflow::finalize_workflow(view, ended, now_ms).merge(result.unwrap_or_default())
         }
         (Task::ApplyEnvironment { environment }, _) => environments::prune_record(view, environment),

@@ -6,6 +6,7 @@ use plasmavmc_types::{
 };
 
 use super::workflow::WorkflowBuilder;
+use crate::backups::is_damaged;
 use crate::backups::transfer::{check_can_leave, new_claims, other_owner, should_run};
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, check_not_transferred, is_paused_by_user, rejection};
@@ -26,6 +27,12 @@ pub fn hand_over_workflow(
     };
     if !stored.transfer().is_some_and(is_repeated) {
         check_not_transferred(stored)?;
+    }
+    // Only what the last backup adds is verified.
+    if stored.transfer().is_none() && is_damaged(view, target) {
+        let message =
+            format!("backup target {target} has damaged data, so VM {name} may not arrive whole: use another one");
+        return Err(rejection(Reason::RepositoryDamaged, message));
     }
     // The workflow waits for other jobs.
     if stored.transfer().is_none()
@@ -90,8 +97,9 @@ impl Reclaim<'_> {
                 other.is_some() || self.inventory.is_none()
             }
             Some(TransferState::Returning { .. }) => true,
-            Some(TransferState::Lost { .. }) => other.is_some_and(|it| it.has_released()),
-            Some(TransferState::Leaving { .. }) | None => false,
+            Some(TransferState::Lost { .. } | TransferState::Leaving { .. }) | None => {
+                other.is_some_and(|it| it.has_released())
+            }
         };
         if is_outdated && !self.force {
             return refuse("may have run in another cluster, so its disks here may be outdated. Hand it over there, and take it over here. \

@@ -69,6 +69,28 @@ fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
     }
 }
 
+#[test]
+fn a_vm_that_does_not_arrive_from_another_site_keeps_no_other_one_down() {
+    let take_over = planned(|mut items, view| {
+        let arrival = |vm| plasmavmc_types::VmArrival {
+            vm,
+            backup: None,
+            is_live: true,
+            starts: true,
+        };
+        let arrivals = [2, 4].map(vm_id).map(|vm| (view.vm_name(vm), arrival(vm)));
+        sites::add_arrivals(&mut items, &"far".parse().unwrap(), arrivals.into_iter());
+        items.build(plasmavmc_types::WorkflowKind::TakeOver, "2 VMs", 1)
+    });
+    for trouble in ["take over vm2", "start vm2"] {
+        assert_eq!(
+            trace(take_over.clone(), trouble, false),
+            "take over vm2; take over vm4; start vm2; start vm4 => done except for vm2: broken"
+        );
+    }
+    assert!(trace(take_over, "take over vm2", true).starts_with("take over vm2 => "));
+}
+
 fn restart_on_h2() -> plans::ColdMigrationSteps {
     plans::ColdMigrationSteps {
         to: host_id(2),

@@ -1,14 +1,14 @@
 //! Which items of a workflow run next. The answer depends only on the stored record, so it is the same after a crash.
 //!
-//! Must never: begin an item after a failure or a cancellation, except for a cleanup; skip a cleanup. A VM on a dead
-//! host is the one failure that does not halt a stop or restart of several VMs.
+//! Must never: begin an item after a failure or a cancellation, except for a cleanup; skip a cleanup. Two failures do
+//! not halt the other VMs: a dead host in a stop or restart, and a VM that does not arrive from another site.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use plasmavmc_types::{
     Code, ImageName, Operation, OperationError, OperationId, OperationKind, OperationState, Reason, Requester, Role,
-    Task, UserName, VmId, VmState, WorkAction, WorkItem, Workflow, WorkflowKind,
+    SiteAction, Task, UserName, VmId, VmState, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 
 use super::{OperationResult, abort_reason, cancel, cancelled_error, final_state};
@@ -144,7 +144,11 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
         return WorkflowDecision::End(Ok(String::new()));
     }
     let passes_over = operation.workflow().is_some_and(stops_several_vms);
-    let is_passed_over = |item: &WorkItem| passes_over && has_dead_host(item);
+    let has_several_arrivals = items.iter().filter(|item| is_arrival(item)).count() > 1;
+    let is_passed_over = |item: &WorkItem| {
+        let is_of_one_vm = is_arrival(item) || matches!(item.action, WorkAction::Await { .. });
+        passes_over && has_dead_host(item) || has_several_arrivals && is_of_one_vm && has_failed(item)
+    };
     let halt = items
         .iter()
         .filter(|item| !is_passed_over(item))
@@ -163,7 +167,9 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
                 .collect(),
         ),
         None => {
-            let mut error = halt.or_else(|| dead_hosts_error(items)).unwrap_or_else(cancelled_error);
+            let mut error = halt
+                .or_else(|| passed_over_error(items.iter().filter(|item| is_passed_over(item)).collect()))
+                .unwrap_or_else(cancelled_error);
             if let Some(cleanup) = items
                 .iter()
                 .filter(|item| item.is_cleanup)
@@ -194,8 +200,15 @@ fn has_dead_host(item: &WorkItem) -> bool {
         if error.is(Reason::VmUnknown) || error.is(Reason::HostDidNotAnswer))
 }
 
-fn dead_hosts_error(items: &[WorkItem]) -> Option<OperationError> {
-    let left: Vec<&WorkItem> = items.iter().filter(|item| has_dead_host(item)).collect();
+fn has_failed(item: &WorkItem) -> bool {
+    matches!(item.state, OperationState::Failed(_))
+}
+
+fn is_arrival(item: &WorkItem) -> bool {
+    matches!(item.action, WorkAction::Site(_, SiteAction::TakeOver(_)))
+}
+
+fn passed_over_error(left: Vec<&WorkItem>) -> Option<OperationError> {
     let OperationState::Failed(error) = &left.first()?.state else {
         return None;
     };
@@ -207,13 +220,21 @@ fn dead_hosts_error(items: &[WorkItem]) -> Option<OperationError> {
 }
 
 /// The end of an item that a stop or restart of several VMs passes over, because its VM does not run by now, or cannot
-/// be reached. `None`: the item is carried out.
+/// be reached; or of one that waits for what a failed item was to begin. `None`: the item is carried out.
 pub fn passed_over_result(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
     workflow: &Workflow,
     item: &WorkItem,
 ) -> Option<OperationResult> {
+    if let WorkAction::Await { operation } = item.action
+        && workflow
+            .items
+            .iter()
+            .any(|other| other.id == operation && has_failed(other))
+    {
+        return Some(Ok("skipped".to_owned()));
+    }
     // An action that has begun is followed to its end: a restart stops its VM, too.
     if !stops_several_vms(workflow) || view.operations.contains_key(&item.id) {
         return None;

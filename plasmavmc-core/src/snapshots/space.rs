@@ -13,12 +13,13 @@ use plasmavmc_types::{HostId, OperationId, PoolName, ReplicaState, RestorePoints
 
 use super::seals::TrustedSeals;
 use super::{disk_jobs, edit_restore_points, restorable_snapshots, restore_points};
-use crate::disk_space::FilesystemSpace;
+use crate::backups::is_temporary_vm;
+use crate::disk_space::{FilesystemSpace, check_replica_space};
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
 use crate::replicas::ReplicaSet;
 use crate::stored::Key;
 use crate::transaction::Transaction;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
 
 /// Less than this is not worth a seal or a pin.
 const MIN_GAIN_BYTES: u64 = 16 << 20;
@@ -164,6 +165,26 @@ pub fn check_growth(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String
             )
         })
     })
+}
+
+/// Why a host cannot hold the data of a backup, beside what live restores have yet to copy. It is not known how the
+/// data of a VM is spread over several pools.
+pub fn check_restore(view: &ClusterView, host: HostId, spec: &VmSpec, data_bytes: u64) -> Option<String> {
+    let pools = spec.own_pools();
+    let pool = pools.first().filter(|_| pools.len() == 1 && data_bytes > 0)?;
+    let left_bytes = |vm: &VmView| {
+        let (restore, record) = (vm.live_restore()?, &vm.record.as_ref()?.value);
+        let is_there = record.spec().own_pools() == pools && (vm.host() == Some(host) || view.is_shared_pool(pool));
+        (is_there && !is_temporary_vm(record)).then(|| restore.data_bytes.saturating_sub(restore.copied_bytes))
+    };
+    let other_bytes = view.vms.values().filter_map(left_bytes).fold(0, u64::saturating_add);
+    let why = check_replica_space(pool_space(view, host, pool)?, data_bytes.saturating_add(other_bytes))?;
+    let others = if other_bytes > 0 {
+        " with the VMs that are restored before it"
+    } else {
+        ""
+    };
+    Some(format!("pool {pool} on {} {why}{others}", view.host_name(host)))
 }
 
 /// Seals that are kept only to make a later transfer short.

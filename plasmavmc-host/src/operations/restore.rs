@@ -84,15 +84,7 @@ async fn stage_backup(
         }
     }
     staging.finish(saved.files.clone()).await?;
-    Ok(is_live.then(|| LiveRestore {
-        job: job.id,
-        target: source.target,
-        backup: backup.id.clone(),
-        sizes: saved.sizes.clone(),
-        data_bytes: backup.data_bytes,
-        copied_bytes: 0,
-        problem: None,
-    }))
+    Ok(is_live.then(|| LiveRestore::new(job.id, source.target, saved)))
 }
 
 pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, OperationError> {

@@ -349,6 +349,8 @@ pub enum SiteAction {
     /// Once this item has begun, the VMs and networks of the rehearsal are removed. It waits for that.
     EndRehearsal {
         rehearsal: OperationId,
+        /// It has all VMs, as they are now. Only then its result is that of the target.
+        is_complete: bool,
     },
 }
 

@@ -19,8 +19,8 @@ fn micro() -> Result<String> {
 pub async fn commands(sites: &Sites<'_>) -> Result<Value> {
     sites.at_home(
         "tiny db; plasmavmc vm create router --vcpus 1 --memory 64M --agent none --depends-on db
-         ip link add br7 up type bridge; soon plasmavmc vm create wired --memory 64M --nic bridge=br7 --stopped
-         plasmavmc vm create big --memory 900G --stopped
+         ip link add br7 up type bridge; soon plasmavmc vm create wired --vcpus 1 --memory 64M --nic bridge=br7 --stopped
+         plasmavmc vm create big --vcpus 1 --memory 900G --stopped
          plasmavmc backup target update far --upload-limit 10; says 'append-only, off-site, up to 10' plasmavmc backup target list
          plasmavmc backup plan set nightly --no-test; soon says 'would cost the last' plasmavmc cluster status",
     ).await?;
@@ -35,6 +35,7 @@ pub async fn commands(sites: &Sites<'_>) -> Result<Value> {
          refuses 'first backup arrived' $take key --at 2h --cluster-is-dead
          tiny db --stopped; refuses 'VM db already exists' $take key --cluster-is-dead; plasmavmc vm delete db
          says 'restores backup plan nightly' $take key --dry-run
+         says "db: it starts only on a host that has the file $LAB/kernel" $take key --dry-run
          says 'no backup targets' plasmavmc backup target list
          plasmavmc backup target add home $LAB/repo --key-file key
          refuses 'take it over' plasmavmc backup restore db
@@ -81,9 +82,11 @@ pub async fn rehearsal(sites: &Sites<'_>) -> Result<Value> {
     sites.at_home(
         r#"job=$(plasmavmc backup rehearse web --no-wait); soon says rehearsal-web plasmavmc vm list
          copy=$(plasmavmc vm list | grep -o 'rehearsal-web\S*'); soon guest $copy 'wget -qO- http://web.backend.internal/'
+         trial=$(plasmavmc network list | grep -o 'trial-\S*'); refuses 'stay isolated' tiny spy --nic network=$trial
          real=$(guest db 'ip -4 -o address show eth0' | grep -oP 'inet \K[0-9.]+'); guest web "ping -c1 -W2 $real"
          guest $copy "ip route add default dev eth0; ! ping -c1 -W2 $real && ! wget -qO- http://db.backend.internal/"
-         plasmavmc op cancel $job; soon eval 'diff networks <(plasmavmc network list)'; diff vms <(plasmavmc vm list -q)"#,
+         plasmavmc op cancel $job; soon eval 'diff networks <(plasmavmc network list)'; diff vms <(plasmavmc vm list -q)
+         says 'passed 20' plasmavmc backup target list"#,
     ).await?;
     sites.add_far_target().await?;
     sites

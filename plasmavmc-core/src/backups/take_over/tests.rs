@@ -8,13 +8,16 @@ use crate::snapshots::tests::name;
 
 /// The backup from which an empty cluster takes the first VM, and whether that needs consent.
 fn check(backups: &[Backup], claims: &[Claim], at_ms: Option<u64>, expected: Option<(&str, bool)>) {
+    let mut inventory = Inventory {
+        backups: backups.to_vec(),
+        claims: claims.to_vec(),
+        unreadable: 0,
+    };
+    inventory.sort(100);
     let selection = Selection {
         view: &ClusterView::default(),
-        inventory: &Inventory {
-            backups: backups.to_vec(),
-            claims: claims.to_vec(),
-            unreadable: 0,
-        },
+        inventory: &inventory,
+        now_ms: 100,
         at_ms,
         only: &[],
         except: &[],
@@ -73,6 +76,17 @@ fn a_backup_that_has_arrived_later_is_not_from_before_the_attack() {
 }
 
 #[test]
+fn a_backup_that_a_wrong_clock_has_dated_is_not_the_newest() {
+    for received_at_ms in [None, Some(5)] {
+        let wrong = Backup {
+            received_at_ms,
+            ..backup(86_400_000, FAR, None)
+        };
+        check(&[backup(10, FAR, None), wrong], &[], None, Some(("10", true)));
+    }
+}
+
+#[test]
 fn a_repeated_take_over_does_not_bring_back_what_was_deleted_since() {
     check(
         &[backup(10, FAR, None), backup(20, HOME, Some(1))],
@@ -100,9 +114,10 @@ fn among_several_clusters_a_person_chooses() {
 
 #[test]
 fn a_target_through_which_a_vm_has_not_moved_does_not_replace_its_disks() {
-    let is_taken = |view: &ClusterView, target: &str, writer| {
+    let takes = |view: &ClusterView, target: &str, writer, claims: &[Claim]| {
         let inventory = Inventory {
             backups: vec![backup(10, writer, None)],
+            claims: claims.to_vec(),
             ..Inventory::default()
         };
         let selection = Selection {
@@ -114,20 +129,24 @@ fn a_target_through_which_a_vm_has_not_moved_does_not_replace_its_disks() {
             except: &[],
             is_rehearsal: false,
             of_host: "",
+            now_ms: 100,
         };
-        !selection.select(&inventory.backups[0], &[]).unwrap().0.is_empty()
+        let selected = selection.select(&inventory.backups[0], &[]);
+        selected.inspect(|it| assert_eq!(it.0.len(), 1)).is_ok()
     };
+    let is_taken = |view: &ClusterView, target, writer| takes(view, target, writer, &[]);
+    let is_handed_back = |view: &ClusterView| takes(view, "nas", FAR, &naming("10", FAR, true));
     let mut view = planned().view;
     assert!(
         transfer::settle(&view, vm_id(1), &name("far"))
             .unwrap()
             .apply_to(&mut view, 900)
     );
-    assert!(is_taken(&view, "far", FAR) && !is_taken(&view, "nas", FAR));
+    assert!(is_taken(&view, "far", FAR) && !is_taken(&view, "nas", FAR) && is_handed_back(&view));
     assert!(
         transfer::record_loss(&view, vm_id(1), &name("far"), "why")
             .unwrap()
             .apply_to(&mut view, 901)
     );
-    assert!(is_taken(&view, "far", FAR) && !is_taken(&view, "nas", HOME));
+    assert!(is_taken(&view, "far", FAR) && !is_taken(&view, "nas", HOME) && is_handed_back(&view));
 }

@@ -2,7 +2,9 @@ use plasmavmc_types::{Backup, ClusterId, OperationState};
 
 use super::*;
 use crate::backups::plans_for_vm;
-use crate::backups::tests::{backed_up, backup_task, planned};
+use crate::backups::tests::{backed_up, backup_task, plan, planned};
+use crate::operations::sites::{Reclaim, hand_over_workflow};
+use crate::operations::workflow::WorkflowBuilder;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
 use crate::snapshots::tests::{change, name, with_work};
 use crate::view::HeartbeatAges;
@@ -166,6 +168,38 @@ fn a_vm_that_another_cluster_has_taken_is_not_released_again() {
     let written = release(&[]).unwrap().unwrap();
     assert_eq!(release(&[written, claim(8, FAR, &[7])]), Ok(None));
     assert!(release(&[claim(8, FAR, &[])]).is_err());
+}
+
+#[test]
+fn a_vm_neither_leaves_through_a_damaged_target_nor_is_reclaimed_against_a_hand_over() {
+    let (mut view, target, mut new_id) = (planned().view, name("nas"), || operation_id(9));
+    let reclaim = Reclaim {
+        target: &target,
+        inventory: Some(&with_claims(&[Claim {
+            is_released: true,
+            ..claim(1, FAR, &[])
+        }])),
+        force: false,
+        now_ms: 0,
+    };
+    let record = view.vm_record(vm_id(1)).unwrap();
+    let refusal = reclaim.workflow(WorkflowBuilder::new(&mut new_id), &view, &[record]);
+    assert!(refusal.unwrap_err().message.contains("may be outdated"));
+
+    view.backup_targets.get_mut(&target).unwrap().value.problem = crate::backups::DAMAGED_PREFIX.to_owned();
+    let refusal = hand_over_workflow(WorkflowBuilder::new(&mut new_id), &view, vm_id(1), &target);
+    assert_eq!(refusal.unwrap_err().reason, Reason::RepositoryDamaged);
+}
+
+#[test]
+fn a_watch_misses_a_vm_that_has_never_had_a_backup() {
+    let home = planned().view;
+    let (saved, plans) = ([home.vm_record(vm_id(1)).unwrap().clone()], [(name("often"), plan())]);
+    let mut inventory = with_claims(&[]);
+    inventory.backups[0].vm = vm_id(2);
+    let now_ms = saved[0].created_at_ms() + 7;
+    let ages = crate::backups::watch::foreign_ages(&ClusterView::default(), &inventory, &saved, &plans, now_ms);
+    assert_eq!(ages, [(7, &saved[0])]);
 }
 
 #[test]
