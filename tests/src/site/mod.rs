@@ -88,7 +88,7 @@ pub fn run(options: &Options) -> Result<Value> {
 impl<'a> Sites<'a> {
     async fn form(cluster: &'a NamespaceCluster, far: usize) -> Result<Self> {
         let (lab, address) = (cluster.lab().directory(), cluster.lab()[far].ipv4());
-        cluster.start_server(far, &["--init"])?;
+        cluster.start_server(far, &["--init", "--memory-percent=40"])?;
         if far == 1 {
             cluster.init().await?;
         } else {

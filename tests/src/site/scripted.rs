@@ -20,14 +20,14 @@ pub async fn commands(sites: &Sites<'_>) -> Result<Value> {
     sites.at_home(
         "tiny db; plasmavmc vm create router --vcpus 1 --memory 64M --agent none --depends-on db
          ip link add br7 up type bridge; soon plasmavmc vm create wired --vcpus 1 --memory 64M --nic bridge=br7 --stopped
-         plasmavmc vm create big --vcpus 1 --memory 900G --stopped
+         plasmavmc vm create big --vcpus 1 --memory $(($(grep -oP 'MemTotal: +\\K[0-9]+' /proc/meminfo) / 2048))M --stopped
          plasmavmc backup target update far --upload-limit 10; says 'append-only, off-site, up to 10' plasmavmc backup target list
          plasmavmc backup plan set nightly --no-test; soon says 'would cost the last' plasmavmc cluster status",
     ).await?;
     sites
         .far_away(
             r#"fingerprint >before; take="plasmavmc backup take-over --from $LAB/repo --key-file"
-         refuses 'big cannot be restored.*memory' $take key --cluster-is-dead
+         refuses 'big cannot be restored.*needs [0-9]+ MiB' $take key --cluster-is-dead
          refuses 'wired cannot be restored.*br7' $take key --cluster-is-dead --except big
          rest='--except big --except wired'; take=${take/--from/$rest --from}
          refuses 'wrong key' $take - <<<wrong
