@@ -136,6 +136,12 @@ impl TransferService for Api {
         }
         backend.catch_up().await?;
         let host = select_import_host(&backend, &first)?;
+        if first.dry_run {
+            let (operation, host) = (None, backend.read_view(|view| view.host_name(host)));
+            return Ok(Response::new(
+                stream::iter([Ok(ImportVmResponse { operation, host })]).boxed(),
+            ));
+        }
         let messages = stream::iter([first]).chain(input.scan((), |(), message| ready(message.ok())));
         self.forward_stream(host, |mut server| async move {
             server.import_vm(backend.forwarded_request(messages)).await

@@ -579,23 +579,55 @@ pub enum ImportCommand {
         after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import proxmox root@pve1 101 --pool fast --network lan --yes"
     )]
     Proxmox(ProxmoxArgs),
-    /// Import a VM from local files: an OVA or OVF file, libvirt domain XML, or disk images
+    /// Import a VM from a VMware ESXi host, with its disks and MAC addresses
+    ///
+    /// The source VM must be stopped and have no snapshots, and is not modified. Enable SSH on the
+    /// host first. All data passes through this machine, using your usual ssh configuration.
+    #[command(
+        after_help = "Examples:\n  plasmavmc import esxi root@esx1 'Web Shop' --dry-run\n  plasmavmc import esxi root@esx1 'Web Shop' --name shop"
+    )]
+    Esxi(EsxiArgs),
+    /// Import VMs from local files: an OVA or OVF file, a VMware folder, libvirt domain XML, or disk images
     ///
     /// The source VM must be stopped, and is not modified. Requires qemu-img on this machine.
     /// Guests from VMware, VirtualBox or Hyper-V get SATA disks and e1000 network cards. Cloud
     /// images have no drivers for these and require --virtio.
     #[command(
-        after_help = "Examples:\n  plasmavmc import file appliance.ova\n  plasmavmc import file web.xml\n  plasmavmc import file system.vmdk data.vmdk --name shop --memory 4G --uefi"
+        after_help = "Examples:\n  plasmavmc import file appliance.ova --dry-run\n  plasmavmc import file /mnt/datastore/shop\n  plasmavmc import file web.xml\n  plasmavmc import file system.vmdk data.vmdk --name shop --memory 4G --uefi"
     )]
     File(ImportFileArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct ImportFileArgs {
-    /// One .ova, .ovf or .xml (from 'virsh dumpxml'), or the disks of one VM: .vmdk, .vdi, .vhd,
-    /// .vhdx, .qcow2, .raw, .img
+    /// One .ova, .ovf, .vmx (or its folder) or .xml (from 'virsh dumpxml'), or the disks of one VM:
+    /// .vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
+    /// Import only this VM of a vApp [default: all]
+    #[arg(long, value_name = "NAME")]
+    pub only: Option<String>,
+    #[command(flatten)]
+    pub hardware: ImportedHardwareArgs,
+    #[command(flatten)]
+    pub arrival: ImportedVmArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct EsxiArgs {
+    /// SSH destination of the ESXi host
+    #[arg(value_name = "root@HOST")]
+    pub login: String,
+    /// Name or Vmid of the VM on that host
+    pub vm: String,
+    #[command(flatten)]
+    pub hardware: ImportedHardwareArgs,
+    #[command(flatten)]
+    pub arrival: ImportedVmArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ImportedHardwareArgs {
     /// Number of vCPUs; overrides the file
     #[arg(long, value_name = "N")]
     pub vcpus: Option<u32>,
@@ -608,8 +640,6 @@ pub struct ImportFileArgs {
     /// Use faster virtio disks and network cards; requires virtio drivers in the guest
     #[arg(long)]
     pub virtio: bool,
-    #[command(flatten)]
-    pub arrival: ImportedVmArgs,
 }
 
 #[derive(Debug, Args)]
@@ -642,10 +672,14 @@ pub struct ImportedVmArgs {
     /// private]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
-    /// Import the VM without its TPM, and without host devices that the cluster does not have
+    /// Import the VM without host devices that the cluster does not have, and with a new TPM if the
+    /// state of its own cannot be read
     #[arg(long)]
     pub without_devices: bool,
     /// Do not start the imported VM
     #[arg(long)]
     pub no_start: bool,
+    /// Show what the VM would get and whether the cluster accepts it, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }

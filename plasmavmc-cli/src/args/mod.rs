@@ -33,9 +33,9 @@ pub use access::{QuotaArgs, RoleArg, TokenCommand, UserCommand};
 pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backups::{
-    BackupCommand, BackupSelector, ImportCommand, ImportFileArgs, ImportedVmArgs, PlanArgs, PlanCommand, ProxmoxArgs,
-    ReclaimArgs, RecoveryArgs, RepositoryAccessArgs, RestoreArgs, SftpArgs, SnapshotCommand, TakeOverArgs,
-    TargetCommand, UpdateTargetArgs, WatchTargetArgs,
+    BackupCommand, BackupSelector, EsxiArgs, ImportCommand, ImportFileArgs, ImportedHardwareArgs, ImportedVmArgs,
+    PlanArgs, PlanCommand, ProxmoxArgs, ReclaimArgs, RecoveryArgs, RepositoryAccessArgs, RestoreArgs, SftpArgs,
+    SnapshotCommand, TakeOverArgs, TargetCommand, UpdateTargetArgs, WatchTargetArgs,
 };
 pub use certificate::{AcmeArgs, CertificateCommand};
 pub use cluster::{

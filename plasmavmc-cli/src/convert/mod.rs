@@ -60,6 +60,8 @@ pub struct ProxmoxImport {
     pub volumes: Vec<(String, String)>,
     /// The volume with its UEFI variables, if our firmware can use them.
     pub uefi_vars: Option<String>,
+    /// The volume with the state of its TPM 2.0.
+    pub tpm_state: Option<String>,
     pub uuid: String,
     pub starts_at_boot: bool,
 }

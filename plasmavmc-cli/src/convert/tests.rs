@@ -279,3 +279,11 @@ fn what_cannot_be_read_is_told_with_its_line() {
         );
     }
 }
+
+#[test]
+fn an_empty_boot_order_and_a_usb_port_for_spice_do_not_keep_a_vm_out() {
+    let text = "memory: 512\nboot: \nusb0: spice\ntpmstate0: local:state,version=v2.0\n";
+    let plan = super::prepare_import(100, text).unwrap();
+    assert!(plan.unsupported_devices.is_empty() && plan.notes.iter().all(|it| !it.contains("device add")));
+    assert_eq!(plan.tpm_state.as_deref(), Some("local:state"));
+}

@@ -13,24 +13,35 @@ use plasmavmc_proto::api::connect_request::Target;
 
 use super::proxmox::restart_source;
 use super::proxmox_host::ProxmoxVm;
-use super::{apply_options, imported_message};
+use super::{apply_options, imported_message, preview};
 use crate::args::{BootMilestone, ProxmoxArgs};
 use crate::context::Context;
 use crate::convert::{ContainerImport, prepare_container};
-use crate::failure::Failure;
+use crate::failure::{ExitKind, Failure};
 use crate::parse::DiskArg;
 use crate::progress::{ProgressLine, run_until_ctrl_c, wait_for_operation, wait_silently};
-use crate::vms::{confirm, create_and_start, open_tunnel, relay, wait_for_milestone};
+use crate::vms::{confirm, create_and_start, fetch_vm, open_tunnel, relay, wait_for_milestone};
 
 const SCRIPT: &str = include_str!("container.sh");
 /// Where the script receives the archive.
 const PORT: u16 = 50099;
+/// Only an unfinished VM has it. Its value is from [`source_state`].
+const UNFINISHED_LABEL: &str = "unfinished-import";
 const COPY_TIMEOUT_S: u32 = 24 * 3600;
 
 pub async fn run(context: &Context, source: &ProxmoxVm, config: &str, args: &ProxmoxArgs) -> Result<(), Failure> {
     let label = format!("container {} on {}", args.id, args.login);
     let refuse = |problem| Failure::Usage(format!("{label}: {problem}. Nothing was changed"));
     let mut plan = prepare_container(args.id, config).map_err(refuse)?;
+    if !args.arrival.dry_run {
+        undo_killed_import(
+            context,
+            source,
+            &label,
+            args.arrival.name.as_ref().unwrap_or(&plan.vm.name),
+        )
+        .await?;
+    }
     let is_running = !source.is_stopped().await?;
     let image = image_for(&source.os_release(is_running).await?).map_err(refuse)?;
     let root = DiskArg::root_disk(image, Some(plan.disk_mb), None);
@@ -44,6 +55,11 @@ pub async fn run(context: &Context, source: &ProxmoxVm, config: &str, args: &Pro
     .await?;
     for what in &plan.left_out {
         context.print_note(&format!("note: {what} is left out"));
+    }
+    if args.arrival.dry_run {
+        // The cluster checks an import, which has no image.
+        plan.vm.disks.iter_mut().for_each(|disk| disk.image.clear());
+        return preview(context, &plan.vm, "", &args.arrival).await;
     }
     if is_running && !args.yes {
         confirm(&format!("Prepare a VM, then shut down {label} and copy it?"))?;
@@ -71,6 +87,44 @@ pub async fn run(context: &Context, source: &ProxmoxVm, config: &str, args: &Pro
     Ok(())
 }
 
+fn source_state(source: &ProxmoxVm, is_running: bool) -> String {
+    format!("{}-{}", source.id, if is_running { "running" } else { "stopped" })
+}
+
+/// Deletes the VM that an earlier run has left, and lets the container run if it did then.
+async fn undo_killed_import(context: &Context, source: &ProxmoxVm, label: &str, name: &str) -> Result<(), Failure> {
+    let vm = match fetch_vm(context, "look for an unfinished import", name).await {
+        Err(failure) if failure.exit_kind() == ExitKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    let state = vm.spec.as_ref().and_then(|spec| spec.labels.get(UNFINISHED_LABEL));
+    let Some(was_running) = [true, false]
+        .into_iter()
+        .find(|it| state == Some(&source_state(source, *it)))
+    else {
+        return Ok(());
+    };
+    context.print_note(&format!("an earlier import was interrupted: deleting its VM {name}"));
+    // First, because the VM is the only record of that.
+    if was_running && source.is_stopped().await? {
+        context.print_note(&format!("restarting {label}"));
+        source.start().await?;
+    }
+    wait_silently(context, delete_unfinished_vm(context, vm.id).await?)
+        .await
+        .map(drop)
+}
+
+/// It has no card of the container yet, or is off.
+async fn delete_unfinished_vm(context: &Context, id: String) -> Result<api::Operation, Failure> {
+    let delete = api::DeleteVmRequest {
+        id,
+        force: true,
+        ..Default::default()
+    };
+    context.call("delete the unfinished VM", delete).await
+}
+
 /// Returns the stopped VM. After a failure there is no VM, and the container runs if it did before.
 async fn fill_vm(
     context: &Context,
@@ -80,7 +134,11 @@ async fn fill_vm(
 ) -> Result<api::Vm, Failure> {
     let (id, is_stopped) = (Cell::new(None), Cell::new(false));
     let work = async {
-        let vm = create_and_start(context, first_boot(&plan.vm, args)).await?;
+        let mut first = first_boot(&plan.vm, args);
+        first
+            .labels
+            .insert(UNFINISHED_LABEL.to_owned(), source_state(source, is_running));
+        let vm = create_and_start(context, first).await?;
         id.set(Some(vm.id.clone()));
         wait_for_milestone(context, &vm.name, BootMilestone::CloudInit).await?;
         check_update(context, final_update(&vm, plan)).await?;
@@ -107,17 +165,10 @@ async fn fill_vm(
     match run_until_ctrl_c(context, "import cancelled", work).await {
         Ok(vm) => Ok(vm),
         Err(failure) => {
-            // It has no card of the container yet, or is off.
-            if let Some(id) = id.take() {
-                let delete = api::DeleteVmRequest {
-                    id,
-                    force: true,
-                    ..Default::default()
-                };
-                let deleted = context.call("delete the unfinished VM", delete).await;
-                deleted
-                    .map(drop)
-                    .unwrap_or_else(|also| context.screen.print_error(&also));
+            if let Some(id) = id.take()
+                && let Err(also) = delete_unfinished_vm(context, id).await
+            {
+                context.screen.print_error(&also);
             }
             if is_stopped.get() {
                 restart_source(context, source, label).await;
@@ -163,11 +214,14 @@ fn first_boot(vm: &api::CreateVmRequest, args: &ProxmoxArgs) -> api::CreateVmReq
 }
 
 fn final_update(vm: &api::Vm, plan: &ContainerImport) -> api::UpdateVmRequest {
-    let paths = ["nics", "cloud_init", "deletion_protection"].map(str::to_owned).into();
+    let paths = ["nics", "cloud_init", "deletion_protection", "labels"]
+        .map(str::to_owned)
+        .into();
     api::UpdateVmRequest {
         id: vm.id.clone(),
         spec: Some(api::VmSpec {
             nics: plan.vm.nics.clone(),
+            labels: plan.vm.labels.clone(),
             deletion_protection: plan.vm.deletion_protection,
             ..api::VmSpec::default()
         }),
@@ -219,11 +273,7 @@ async fn copy_files(context: &Context, source: &ProxmoxVm, vm: &str, plan: &Cont
     };
     let send = async {
         let tunnel = open_tunnel(&context.client, vm, Target::Port(PORT.into())).await?;
-        let mut dump = source.dump_container()?;
-        let archive = dump
-            .stdout
-            .take()
-            .ok_or_else(|| Failure::action_failed(action, "no output"))?;
+        let (mut dump, archive) = source.dump_container()?;
         let (mut line, mut sent) = (ProgressLine::new(&context.screen), 0);
         let archive = tokio_util::io::InspectReader::new(archive, |data| {
             sent += data.len() as u64;

@@ -1,9 +1,10 @@
 //! A VM definition parsed from a file, and the XML helpers that the parsers share.
 
-use std::path::PathBuf;
+use std::path::{Component, Path, PathBuf};
 
 use plasmavmc_proto::api::nic::Network;
-use plasmavmc_proto::api::{AgentPolicy, CreateVmRequest, Disk, DiskBus, Nic, NicModel};
+use plasmavmc_proto::api::{AgentPolicy, CreateVmRequest, Disk, DiskBus, Firmware, Nic, NicModel};
+use plasmavmc_types::MacAddress;
 use roxmltree::Node;
 
 use crate::convert::allowed_name;
@@ -16,17 +17,31 @@ pub struct VmDefinition {
     /// The content of each disk, in the same order. `None`: it is blank.
     pub files: Vec<Option<DiskFile>>,
     pub uefi_vars: Option<PathBuf>,
+    /// The places in which the state of its TPM may be.
+    pub tpm_states: Vec<PathBuf>,
     /// How the imported VM differs from the original.
     pub notes: Vec<String>,
     /// Devices that cannot be imported.
     pub unsupported_devices: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiskFile {
     pub path: PathBuf,
     /// The format that libvirt declares. Backing files are allowed only if this is set.
     pub format: Option<String>,
+    pub is_gzipped: bool,
+    /// It is split into files that end in `.000000000` and so on.
+    pub is_chunked: bool,
+}
+
+impl DiskFile {
+    pub fn at(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            ..Self::default()
+        }
+    }
 }
 
 impl VmDefinition {
@@ -44,6 +59,27 @@ impl VmDefinition {
 
     pub fn add_unsupported_device(&mut self, device: impl Into<String>) {
         self.unsupported_devices.push(device.into());
+    }
+
+    /// For a hypervisor that does not give the state away.
+    pub fn add_new_tpm(&mut self) {
+        if !std::mem::replace(&mut self.vm.tpm, true) {
+            self.add_note(
+                "the VM gets a new TPM, because the state of its own cannot be exported. If its disks are encrypted, as with \
+                 BitLocker, have the recovery keys ready",
+            );
+        }
+    }
+
+    /// `setting` looks one of VMware's settings up by its name in a .vmx file.
+    pub fn read_vmware_firmware<'a>(&mut self, setting: impl Fn(&str) -> &'a str) {
+        if setting("firmware").eq_ignore_ascii_case("efi") {
+            let is_secure = ["uefi.secureboot.enabled", "bootoptions.efisecurebootenabled"].map(setting);
+            self.vm.set_firmware(match is_secure.into_iter().any(is_true) {
+                true => Firmware::UefiSecureBoot,
+                false => Firmware::Uefi,
+            });
+        }
     }
 
     pub fn add_disk(&mut self, bus: DiskBus, size_mb: u64, file: Option<DiskFile>) {
@@ -74,6 +110,39 @@ impl VmDefinition {
             model: ours.into(),
             ..Nic::default()
         });
+    }
+}
+
+pub fn is_true(value: &str) -> bool {
+    value.eq_ignore_ascii_case("true")
+}
+
+/// For VMware's and VirtualBox's names of systems, such as `windows9-64`, `winNetStandardGuest` or `Windows11_64`.
+pub fn is_windows(system: &str) -> bool {
+    ["win", "longhorn", "nt4"]
+        .iter()
+        .any(|name| system.to_lowercase().starts_with(name))
+}
+
+/// Colons are optional.
+pub fn parse_mac(text: &str) -> Option<String> {
+    let digits = Some(text.replace(':', "")).filter(|digits| digits.len() == 12)?;
+    let [.., a, b, c, d, e, f] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
+    Some(MacAddress::new([a, b, c, d, e, f]).ok()?.to_string())
+}
+
+/// The path of a disk in an untrusted definition. It stays below the directory of that file, and is not hidden.
+pub fn relative_disk_path(name: &str) -> Result<PathBuf, String> {
+    let parts = || Path::new(name).components().filter(|it| *it != Component::CurDir);
+    let is_plain = |part| matches!(part, Component::Normal(name) if !name.as_encoded_bytes().starts_with(b"."));
+    if !parts().all(is_plain) || name.contains(char::is_control) || name.contains("://") {
+        return Err(format!(
+            "disk {name:?} must be a file in the same directory, or below it"
+        ));
+    }
+    match Path::new(name).extension() {
+        Some(_) => Ok(parts().collect()),
+        None => Err(format!("cannot determine the format of disk {name:?} from its name")),
     }
 }
 

@@ -160,8 +160,8 @@ impl SourceImage {
             (_, Some("img") | None) => "raw",
             _ => {
                 return Err(Failure::Usage(format!(
-                    "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img). \
-                     Unpack it if it is compressed. For a .vmx or .vbox file, export an OVA, or specify the disks",
+                    "{} is neither a VM (.ova, .ovf, .vmx, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img). \
+                     Unpack it if it is compressed. For a .vbox file, export an OVA, or specify the disks",
                     path.display()
                 )));
             }

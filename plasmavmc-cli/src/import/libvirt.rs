@@ -1,6 +1,8 @@
 //! Parses the output of `virsh dumpxml`.
 
-use plasmavmc_proto::api::{DiskBus, Firmware};
+use std::path::{Path, PathBuf};
+
+use plasmavmc_proto::api::{DiskBus, Firmware, GuestOs};
 use roxmltree::Node;
 
 use super::definition::{DiskFile, VmDefinition, child_text, size_mb, xml_attribute, xml_child, xml_descendants};
@@ -17,6 +19,10 @@ pub fn read_domain(domain: Node<'_, '_>) -> Result<VmDefinition, String> {
     ];
     definition.vm.vcpus = counts.iter().find_map(|count| count.parse().ok()).unwrap_or(1);
     read_os(&mut definition, xml_child(domain, "os").ok_or("missing <os> element")?)?;
+    let is_windows = xml_descendants(domain, "os").any(|it| xml_attribute(it, "id").contains("microsoft.com/win"));
+    if is_windows || xml_descendants(domain, "hyperv").next().is_some() {
+        definition.vm.set_os(GuestOs::Windows);
+    }
     let mut order = Vec::new();
     for device in xml_child(domain, "devices").iter().flat_map(Node::children) {
         match device.tag_name().name() {
@@ -28,9 +34,8 @@ pub fn read_domain(domain: Node<'_, '_>) -> Result<VmDefinition, String> {
             "disk" if xml_attribute(device, "device") == "lun" => definition.add_unsupported_device("a SCSI device"),
             "disk" => definition.add_note(format!("the {} drive is not imported", xml_attribute(device, "device"))),
             "interface" => read_nic(&mut definition, device),
-            kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => {
-                definition.add_unsupported_device(format!("<{kind}>"))
-            }
+            "tpm" => read_tpm(&mut definition, device),
+            kind @ ("hostdev" | "filesystem" | "shmem") => definition.add_unsupported_device(format!("<{kind}>")),
             _ => {}
         }
     }
@@ -101,9 +106,40 @@ fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), St
     }
     // Defaults to raw as libvirt does, because a guest could write the header of another format into a raw disk.
     let format = Some(xml_attribute(xml_child(disk, "driver"), "type")).filter(|format| !format.is_empty());
-    let (path, format) = (path.into(), Some(format.unwrap_or("raw").to_owned()));
-    definition.add_disk(bus, 0, Some(DiskFile { path, format }));
+    let format = Some(format.unwrap_or("raw").to_owned());
+    definition.add_disk(
+        bus,
+        0,
+        Some(DiskFile {
+            format,
+            ..DiskFile::at(path)
+        }),
+    );
     Ok(())
+}
+
+fn read_tpm<'a>(definition: &mut VmDefinition, tpm: Node<'a, 'a>) {
+    definition.vm.tpm = true;
+    let backend = xml_child(tpm, "backend");
+    let child = |name| backend.and_then(|it| xml_child(it, name));
+    if xml_attribute(backend, "type") != "emulator"
+        || xml_attribute(backend, "version") == "1.2"
+        || child("encryption").is_some()
+    {
+        return definition.add_unsupported_device("a TPM that is physical, encrypted, or of version 1.2");
+    }
+    let (source, keys) = (Path::new(xml_attribute(child("source"), "path")), "tpm2-00.permall");
+    definition.tpm_states = match xml_attribute(child("source"), "type") {
+        "file" => vec![source.to_owned()],
+        "dir" => vec![source.join(keys)],
+        _ => {
+            let of_session = std::env::home_dir().map(|home| home.join(".config/libvirt/qemu"));
+            let roots = [PathBuf::from("/var/lib/libvirt")].into_iter().chain(of_session);
+            roots
+                .map(|root| root.join("swtpm").join(&definition.uuid).join("tpm2").join(keys))
+                .collect()
+        }
+    };
 }
 
 fn read_nic(definition: &mut VmDefinition, card: Node<'_, '_>) {

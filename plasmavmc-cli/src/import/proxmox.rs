@@ -10,8 +10,9 @@ use std::cell::Cell;
 use plasmavmc_proto::api;
 
 use super::proxmox_host::{ProxmoxVm, RemoteVolume, VolumeFrame};
+use super::ssh::Ssh;
 use super::upload::VmUpload;
-use super::{UEFI_VARS_BYTES, apply_options, imported_message};
+use super::{UEFI_VARS_BYTES, apply_options, imported_message, preview, tpm};
 use crate::args::{ImportedVmArgs, ProxmoxArgs};
 use crate::context::Context;
 use crate::convert::{ProxmoxImport, prepare_import};
@@ -21,7 +22,9 @@ use crate::vms::confirm;
 
 pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     let source = ProxmoxVm {
-        login: args.login.clone(),
+        host: Ssh {
+            login: args.login.clone(),
+        },
         id: args.id,
         tool: "qm",
     };
@@ -33,8 +36,13 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     let mut plan =
         prepare_import(args.id, &config).map_err(|problem| Failure::Usage(format!("{source_label}: {problem}")))?;
     map_devices(context, &source, &mut plan).await?;
+    plan.notes
+        .extend(plan.tpm_state.as_ref().map(|_| tpm::CHANGED_FIRMWARE_NOTE.to_owned()));
     let original = (source_label.as_str(), &plan.unsupported_devices[..], &plan.notes[..]);
     apply_options(context, &mut plan.vm, original, &args.arrival).await?;
+    if args.arrival.dry_run {
+        return preview(context, &plan.vm, &plan.uuid, &args.arrival).await;
+    }
     let is_running = !source.is_stopped().await?;
     if is_running && !args.yes {
         confirm(&format!("Copy {source_label}, then shut down the source VM?"))?;
@@ -161,11 +169,23 @@ async fn copy_disks(
         ));
         copy_pass(&mut upload, disk, volume, true, &mut line).await?;
     }
-    if let Some(volume) = &plan.uefi_vars {
-        upload
-            .write_uefi_vars(read_uefi_vars(source.open_volume(volume)?).await?)
-            .await?;
-    }
+    let uefi_vars = read_small_volume(source, plan.uefi_vars.as_deref(), UEFI_VARS_BYTES).await?;
+    let tpm_store = read_small_volume(source, plan.tpm_state.as_deref(), tpm::MAX_STORE_BYTES).await?;
+    let tpm_state = match tpm::keys_in(&tpm_store) {
+        Ok(keys) => keys,
+        Err(why) if args.without_devices => {
+            context.print_note(&format!(
+                "note: the VM gets a new TPM. The state of its own cannot be read: {why}"
+            ));
+            Vec::new()
+        }
+        Err(why) => {
+            let message =
+                format!("cannot read the state of the TPM: {why}. Use --without-devices to give the VM a new TPM");
+            return Err(Failure::Usage(message));
+        }
+    };
+    upload.write_firmware(uefi_vars, tpm_state).await?;
     if !source.is_stopped().await? {
         is_stopped.set(false);
         return Err(Failure::Usage(
@@ -173,7 +193,9 @@ async fn copy_disks(
         ));
     }
     let now = prepare_import(source.id, &source.config().await?).ok();
-    if now.is_none_or(|now| now.volumes != plan.volumes || now.uefi_vars != plan.uefi_vars) {
+    if now.is_none_or(|now| {
+        now.volumes != plan.volumes || now.uefi_vars != plan.uefi_vars || now.tpm_state != plan.tpm_state
+    }) {
         return Err(Failure::Usage(
             "the disk configuration of the source VM changed during the import: import it again".to_owned(),
         ));
@@ -181,14 +203,18 @@ async fn copy_disks(
     upload.wait_until_written().await.map(|()| upload)
 }
 
-async fn read_uefi_vars(mut volume: RemoteVolume) -> Result<Vec<u8>, Failure> {
-    let mut vars = vec![0; UEFI_VARS_BYTES];
+/// Its first `bytes`. Empty if there is no volume.
+async fn read_small_volume(source: &ProxmoxVm, name: Option<&str>, bytes: usize) -> Result<Vec<u8>, Failure> {
+    let Some(name) = name else {
+        return Ok(Vec::new());
+    };
+    let (mut volume, mut content) = (source.open_volume(name)?, vec![0; bytes]);
     volume.begin_copy_pass(true).await?;
     while let VolumeFrame::Block { offset, data } = volume.next_frame().await? {
-        let rest = vars.iter_mut().skip(usize::try_from(offset).unwrap_or(usize::MAX));
+        let rest = content.iter_mut().skip(usize::try_from(offset).unwrap_or(usize::MAX));
         rest.zip(data).for_each(|(byte, read)| *byte = read);
     }
-    Ok(vars)
+    Ok(content)
 }
 
 async fn copy_pass(

@@ -6,21 +6,20 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{Child, ChildStdout, Command};
+use tokio::process::{Child, ChildStdout};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::ssh::{SSH_TIMEOUT, Ssh};
 use crate::failure::Failure;
 use crate::vms::shell_quote;
 
 const READ_VOLUME_SCRIPT: &str = include_str!("read_volume.pl");
-/// Applies to a guest shutdown, a password prompt, and each block.
-const SSH_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_BLOCK_BYTES: u32 = 512 * 1024;
 
 #[derive(Debug)]
 pub struct ProxmoxVm {
-    pub login: String,
+    pub host: Ssh,
     pub id: u32,
     /// `qm`, or `pct` for a container.
     pub tool: &'static str,
@@ -46,34 +45,13 @@ pub enum VolumeFrame {
 }
 
 impl ProxmoxVm {
-    fn ssh_command(&self, command: &str) -> Command {
-        let mut ssh = Command::new("ssh");
-        ssh.args(["-o", "ServerAliveInterval=15", "--", &self.login, command]);
-        ssh.stdout(Stdio::piped()).kill_on_drop(true);
-        ssh
-    }
-
-    fn command_error(&self, command: &str, reason: impl ToString) -> Failure {
-        Failure::action_failed(format!("run '{command}' on {}", self.login), reason)
-    }
-
-    async fn run_over_ssh(&self, command: &str) -> Result<String, Failure> {
-        let ran = timeout(2 * SSH_TIMEOUT, self.ssh_command(command).stdin(Stdio::null()).output()).await;
-        let output = ran
-            .map_err(|late| self.command_error(command, late))?
-            .map_err(|error| self.command_error(command, error))?;
-        match output.status.success() {
-            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => Err(self.command_error(command, String::from_utf8_lossy(&output.stderr).trim())),
-        }
-    }
-
     pub async fn config(&self) -> Result<String, Failure> {
         let id = self.id;
-        self.run_over_ssh(&format!(
-            "cat /etc/pve/lxc/{id}.conf 2>/dev/null || cat /etc/pve/qemu-server/{id}.conf"
-        ))
-        .await
+        self.host
+            .run(&format!(
+                "cat /etc/pve/lxc/{id}.conf 2>/dev/null || cat /etc/pve/qemu-server/{id}.conf"
+            ))
+            .await
     }
 
     /// The vendor and product ID of the device at a USB port or a PCI address.
@@ -89,7 +67,8 @@ impl ProxmoxVm {
             ),
         };
         let ids = self
-            .run_over_ssh(&format!("cd {} && cat {files}", shell_quote(&directory)))
+            .host
+            .run(&format!("cd {} && cat {files}", shell_quote(&directory)))
             .await?;
         Ok(ids.replace("0x", "").trim().replace('\n', ":"))
     }
@@ -97,23 +76,26 @@ impl ProxmoxVm {
     /// The file /etc/os-release of a container.
     pub async fn os_release(&self, is_running: bool) -> Result<String, Failure> {
         let id = self.id;
-        self.run_over_ssh(&match is_running {
-            true => format!("pct exec {id} -- cat /etc/os-release"),
-            false => format!("pct mount {id} >&2 && cat /var/lib/lxc/{id}/rootfs/usr/lib/os-release; pct unmount {id}"),
-        })
-        .await
+        self.host
+            .run(&match is_running {
+                true => format!("pct exec {id} -- cat /etc/os-release"),
+                false => {
+                    format!("pct mount {id} >&2 && cat /var/lib/lxc/{id}/rootfs/usr/lib/os-release; pct unmount {id}")
+                }
+            })
+            .await
     }
 
     /// Begins to write the files of a stopped container as a tar archive, with the owners that they have inside.
-    pub fn dump_container(&self) -> Result<Child, Failure> {
+    pub fn dump_container(&self) -> Result<(Child, ChildStdout), Failure> {
         let command = format!("vzdump {} --mode stop --stdout 1 --compress 0 --quiet 1", self.id);
-        let spawned = self.ssh_command(&command).stdin(Stdio::null()).spawn();
-        spawned.map_err(|error| self.command_error(&command, error))
+        self.host.spawn(&command, Stdio::null())
     }
 
     pub async fn is_stopped(&self) -> Result<bool, Failure> {
         Ok(self
-            .run_over_ssh(&format!("{} status {}", self.tool, self.id))
+            .host
+            .run(&format!("{} status {}", self.tool, self.id))
             .await?
             .trim()
             == "status: stopped")
@@ -124,11 +106,11 @@ impl ProxmoxVm {
             format!("{} shutdown {} --timeout {}", self.tool, self.id, SSH_TIMEOUT.as_secs()),
             Instant::now(),
         );
-        self.run_over_ssh(&command).await?;
+        self.host.run(&command).await?;
         // For an HA-managed VM, Proxmox only queues the request.
         while !self.is_stopped().await? {
             if started.elapsed() > SSH_TIMEOUT {
-                return Err(self.command_error(&command, "the VM is still running"));
+                return Err(self.host.error(&command, "the VM is still running"));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -136,7 +118,8 @@ impl ProxmoxVm {
     }
 
     pub async fn start(&self) -> Result<(), Failure> {
-        self.run_over_ssh(&format!("{} start {}", self.tool, self.id))
+        self.host
+            .run(&format!("{} start {}", self.tool, self.id))
             .await
             .map(drop)
     }
@@ -148,15 +131,7 @@ impl ProxmoxVm {
             shell_quote(volume),
             crate::convert::volume_format(volume)
         );
-        let mut child = self
-            .ssh_command(&command)
-            .stdin(Stdio::piped())
-            .spawn()
-            .map_err(|error| self.command_error("perl", error))?;
-        let output = child
-            .stdout
-            .take()
-            .ok_or_else(|| self.command_error("perl", "no output"))?;
+        let (child, output) = self.host.spawn(&command, Stdio::piped())?;
         Ok(RemoteVolume {
             name: volume.to_owned(),
             child,

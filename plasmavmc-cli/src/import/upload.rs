@@ -33,14 +33,26 @@ impl VmUpload {
         uuid: &str,
         args: &ImportedVmArgs,
     ) -> Result<Self, Failure> {
-        let (messages, queue) = mpsc::channel(4);
+        let mut upload = Self::open(context, first_message(vm, uuid, args)).await?;
+        upload.next_operation().await.map(|_| upload)
+    }
+
+    /// Returns the host that the VM would get.
+    pub async fn check(
+        context: &Context,
+        vm: &CreateVmRequest,
+        uuid: &str,
+        args: &ImportedVmArgs,
+    ) -> Result<String, Failure> {
         let first = ImportVmRequest {
-            vm: Some(vm.clone()),
-            uuid: uuid.to_owned(),
-            host: args.host.clone().unwrap_or_default(),
-            confirm: true,
-            ..ImportVmRequest::default()
+            dry_run: true,
+            ..first_message(vm, uuid, args)
         };
+        Ok(Self::open(context, first).await?.next_response().await?.host)
+    }
+
+    async fn open(context: &Context, first: ImportVmRequest) -> Result<Self, Failure> {
+        let (messages, queue) = mpsc::channel(4);
         // The queue is empty.
         let _ = messages.try_send(first);
         let channel = context.client.connect(ERROR_CONTEXT).await?;
@@ -48,16 +60,19 @@ impl VmUpload {
             .import_vm(ReceiverStream::new(queue))
             .await;
         let responses = called.map_err(|status| with_network_hint(&status))?.into_inner();
-        let mut upload = Self { messages, responses };
-        upload.next_response().await.map(|_| upload)
+        Ok(Self { messages, responses })
     }
 
-    async fn next_response(&mut self) -> Result<Operation, Failure> {
+    async fn next_operation(&mut self) -> Result<Operation, Failure> {
+        self.next_response().await?.operation.ok_or_else(no_response_error)
+    }
+
+    async fn next_response(&mut self) -> Result<ImportVmResponse, Failure> {
         let answer = timeout(RESPONSE_TIMEOUT, self.responses.message())
             .await
             .unwrap_or(Ok(None));
         let answer = answer.map_err(|status| failure_from_status(ERROR_CONTEXT, &status))?;
-        answer.and_then(|answer| answer.operation).ok_or_else(no_response_error)
+        answer.ok_or_else(no_response_error)
     }
 
     async fn send(&mut self, message: ImportVmRequest) -> Result<(), Failure> {
@@ -82,9 +97,11 @@ impl VmUpload {
         .await
     }
 
-    pub async fn write_uefi_vars(&mut self, uefi_vars: Vec<u8>) -> Result<(), Failure> {
+    /// What is empty is made anew.
+    pub async fn write_firmware(&mut self, uefi_vars: Vec<u8>, tpm_state: Vec<u8>) -> Result<(), Failure> {
         self.send(ImportVmRequest {
             uefi_vars,
+            tpm_state,
             ..ImportVmRequest::default()
         })
         .await
@@ -105,7 +122,17 @@ impl VmUpload {
             ..ImportVmRequest::default()
         })
         .await?;
-        self.next_response().await
+        self.next_operation().await
+    }
+}
+
+fn first_message(vm: &CreateVmRequest, uuid: &str, args: &ImportedVmArgs) -> ImportVmRequest {
+    ImportVmRequest {
+        vm: Some(vm.clone()),
+        uuid: uuid.to_owned(),
+        host: args.host.clone().unwrap_or_default(),
+        confirm: true,
+        ..ImportVmRequest::default()
     }
 }
 

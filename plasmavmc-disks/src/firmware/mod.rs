@@ -36,11 +36,11 @@ use crate::pools::identity::replace_synced;
 pub const UEFI_VARS: &str = "uefi-vars";
 const TPM_PREFIX: &str = "tpm-";
 /// The file with the keys of a TPM. Without it, swtpm makes a new TPM.
-const TPM_KEYS: &str = "tpm-tpm2-00.permall";
+pub const TPM_KEYS: &str = "tpm-tpm2-00.permall";
 /// In the order of [`FirmwareFiles::live_paths`].
 const PARTS: [FirmwarePart; 2] = [FirmwarePart::UefiVars, FirmwarePart::Tpm];
 /// The variables have 528 KiB, and a full TPM has less than 200.
-const MAX_STATE_BYTES: usize = 1000 << 10;
+pub const MAX_STATE_BYTES: usize = 1000 << 10;
 /// How often to read a state that keeps changing.
 const MAX_READS: usize = 100;
 /// Limits the work that a guest can cause.

@@ -11,7 +11,7 @@ use plasmavmc_api::{ApiError, Backend, operations};
 use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::content::is_zero;
-use plasmavmc_disks::firmware::{UEFI_VARS, parts_of};
+use plasmavmc_disks::firmware::{MAX_STATE_BYTES, TPM_KEYS, UEFI_VARS, parts_of};
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_types::{DiskTask, OperationError, Task, VmId};
@@ -69,7 +69,10 @@ pub async fn import_vm(
 
 fn import_response(job: &DiskJob) -> Result<ImportVmResponse, ApiError> {
     let operation = Some(operations::get_cached(job.backend(), job.id)?);
-    Ok(ImportVmResponse { operation })
+    Ok(ImportVmResponse {
+        operation,
+        ..ImportVmResponse::default()
+    })
 }
 
 async fn receive_disks(
@@ -92,8 +95,12 @@ async fn receive_disks(
             job.add_progress(data.len());
             received_bytes += data.len() as u64;
         }
-        if !message.uefi_vars.is_empty() {
-            files.insert(UEFI_VARS.to_owned(), message.uefi_vars);
+        for (name, data) in [(UEFI_VARS, message.uefi_vars), (TPM_KEYS, message.tpm_state)] {
+            files.extend((!data.is_empty()).then(|| (name.to_owned(), data)));
+        }
+        // More could not be read again, for a snapshot or a replica.
+        if files.values().map(Vec::len).sum::<usize>() > MAX_STATE_BYTES {
+            return Err(ApiError::invalid_field("tpm_state", "and uefi_vars together are too large").into());
         }
         if message.is_complete {
             break;

@@ -107,6 +107,15 @@ pub fn prepare_import(
             .filter(|it| it == "4m")
             .and(vars.take_value("file"))
     });
+    // Without a version, it is 1.2.
+    let tpm_state = property("tpmstate0", "file").map(|mut tpm| {
+        tpm.take_value("version")
+            .filter(|it| it == "v2.0")
+            .and(tpm.take_value("file"))
+    });
+    unsupported_devices.extend(matches!(tpm_state, Some(None)).then(|| "tpmstate0 of version 1.2".to_owned()));
+    let tpm_state = tpm_state.flatten();
+    notes.retain(|note| tpm_state.is_none() || !note.starts_with("`tpmstate0`"));
     let uuid = property("smbios1", "uuid")
         .and_then(|mut smbios| smbios.take_value("uuid"))
         .unwrap_or_default();
@@ -114,10 +123,7 @@ pub fn prepare_import(
     notes.retain(|note| uefi_vars.is_none() || !note.starts_with("`efidisk0`"));
     vm.boot_order.retain(|name| !unsupported_devices.contains(name));
     let is_device = |setting: &text::Setting| {
-        matches!(
-            setting.key_prefix(),
-            "hostpci" | "usb" | "parallel" | "virtiofs" | "tpmstate"
-        )
+        matches!(setting.key_prefix(), "hostpci" | "usb" | "parallel" | "virtiofs") && !is_spice_port(setting)
     };
     let devices = config.unconverted_settings().into_iter().filter(is_device);
     let devices: Vec<_> = devices.collect();
@@ -139,9 +145,18 @@ pub fn prepare_import(
         host_devices,
         volumes,
         uefi_vars,
+        tpm_state,
         uuid,
         starts_at_boot,
     })
+}
+
+fn is_spice_port(setting: &text::Setting) -> bool {
+    setting.key_prefix() == "usb"
+        && setting
+            .properties("host")
+            .take_value("host")
+            .is_some_and(|it| it == "spice")
 }
 
 fn convert_policies(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
@@ -200,7 +215,10 @@ fn report_unconverted(vm: &mut ConvertedVm, mut config: ProxmoxConfig) {
             continue;
         }
         let reason = UNSUPPORTED_REASONS.iter().find(|(known, _)| *known == kind);
-        let why = reason.map_or("not supported", |(_, why)| *why);
+        let why = match is_spice_port(&setting) {
+            true => "USB devices of a SPICE client are not supported",
+            false => reason.map_or("not supported", |(_, why)| *why),
+        };
         setting.report_unsupported(vm, why);
     }
 }

@@ -47,6 +47,8 @@ impl ProxmoxConfig {
                 config.sections.push(section.to_owned());
             } else if !config.sections.is_empty() || text.trim().is_empty() {
                 // An older or a future state of the VM.
+            } else if text.trim_end() == "boot:" {
+                // Proxmox writes this if no device is enabled for booting.
             } else if let Some(description) = text.strip_prefix('#') {
                 config.description.push_str(&percent_decode(description));
                 config.description.push('\n');

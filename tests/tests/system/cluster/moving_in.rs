@@ -1,4 +1,4 @@
-//! VMs come from other systems, and go back. A test plays the Proxmox host: its files, `qm` and `pvesm`.
+//! VMs come from other systems, and go back. A test plays the other host: its files and its commands.
 
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
 use plasmavmc_tests::snapshots::run_script;
@@ -65,6 +65,7 @@ refuses 'usb0 becomes device zigbee' plasmavmc import proxmox root@pve 104
 variant 102 's/memory: 128/memory: 9999999/'; refuses memory plasmavmc import proxmox root@pve 102
 variant 103 's/size=64M/size=32M/'; refuses 'larger|beyond' plasmavmc import proxmox root@pve 103
 refuses 'pool' plasmavmc import proxmox root@pve 100 --pool none
+says 'shop would be imported on host h1' plasmavmc import proxmox root@pve 100 --dry-run
 [[ $(<pve/calls) != *shutdown* ]]
 
 touch pve/moves; refuses 'disk configuration of the source VM changed' plasmavmc import proxmox root@pve 100
@@ -103,6 +104,75 @@ fn a_vm_comes_from_proxmox_with_its_last_writes_and_goes_back() {
     });
 }
 
+/// A folder on a datastore, which is read both through `ssh` and as files.
+const VMWARE: &str = r#"
+mkdir -p bin 'store 1/desk'; PATH=$LAB/bin:$PATH; export LAB; desk=$LAB/'store 1/desk'; mv windows.vmx "$desk"
+printf '#!/bin/bash\ncommand=${*: -1}; exec sh -c "${command//\\/vmfs\\/volumes/$LAB}"\n' >bin/ssh
+cat >bin/vim-cmd <<'END'
+#!/bin/bash
+case $1 in
+*/getallvms) echo 'Vmid   Name   File'; echo '7      Front Desk   [store 1] desk/windows.vmx   windows11_64Guest   vmx-20  ' ;;
+*/power.getstate) echo 'Retrieved runtime info'; [[ -e $LAB/on ]] && echo 'Powered on' || echo 'Powered off'
+    [[ ! -e $LAB/starts ]] || mv $LAB/{starts,on} ;;
+esac
+END
+chmod +x bin/*
+for disk in 'Front Desk' data; do
+    head -c 1M /dev/urandom >"$desk/$disk-flat.vmdk"; truncate -s 3M "$desk/$disk-flat.vmdk"; printf '%512s' end >>"$desk/$disk-flat.vmdk"
+    printf '# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType="vmfs"\nRW 6145 VMFS "%s-flat.vmdk"\n%512s\n' "$disk" '' >"$desk/$disk.vmdk"
+done
+esxi() { plasmavmc import esxi root@esx 'Front Desk' --network private --no-start "$@"; }
+folder() { plasmavmc import file "$desk" --network private --no-start "$@"; }
+
+refuses '"Front Desk" .Vmid 7' plasmavmc import esxi root@esx other
+touch on "$desk/desk.vswp"; refuses 'shut it down' esxi; refuses 'shut it down' folder; rm "$desk/desk.vswp"
+says 'Windows, UEFI with Secure Boot, a TPM' esxi --dry-run; refuses memory folder --dry-run --memory 900G
+mv on starts; refuses 'started or changed' esxi; rm on
+cp -r "$desk" whole; echo 'parentFileNameHint="base.vmdk"' >>"$desk/data.vmdk"
+refuses 'delete all snapshots' esxi; refuses 'delete all snapshots' folder; cp whole/* "$desk"
+truncate -s 2M "$desk/data-flat.vmdk"; refuses 'bytes have arrived' esxi; refuses truncated folder; cp whole/* "$desk"
+[[ -z $(plasmavmc vm list -q) ]]
+
+for way in esxi folder; do
+    says 'recovery keys' $way; plasmavmc vm export front-desk $way; says 'win11' cat $way/proxmox.sh
+    cmp -n 3146240 $way/disk0.raw "$desk/Front Desk-flat.vmdk"; cmp -n 3146240 $way/disk1.raw "$desk/data-flat.vmdk"
+    plasmavmc vm delete front-desk --force
+done
+diff -r whole "$desk"
+"#;
+
+#[test]
+fn a_vm_comes_from_esxi_and_from_its_folder_only_if_it_is_off_and_whole() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let vmx = include_str!("../../../../plasmavmc-cli/src/import/tests/windows.vmx");
+        std::fs::write(cluster.lab().directory().join("windows.vmx"), vmx)?;
+        run_script(cluster, 0, VMWARE).await.map(drop)
+    });
+}
+
+/// The guest seals its secret in a bare QEMU, whose swtpm has one volume for its state, as in Proxmox.
+const TPM: &str = r#"
+truncate -s 4M pve/disk-3
+swtpm socket --tpm2 --tpmstate backend-uri=file://$PVE/disk-3 --ctrl type=unixio,path=$LAB/tpm --terminate --daemon
+seal='mount -t devtmpfs dev /dev; cd /lib/modules; for it in $(grep -h tpm /etc/modules.*); do insmod $it; done; firmware put tpm secret && echo sealed; poweroff -f'
+says sealed timeout 200 qemu-system-x86_64 -machine q35 -accel tcg -m 256 -nographic -no-reboot -nic none -kernel $MICRO/bzimage -initrd $MICRO/initrd \
+    -append "console=ttyS0 quiet panic=-1 rdinit=/bin/sh -- -c \"$seal\"" \
+    -chardev socket,id=tpm,path=$LAB/tpm -tpmdev emulator,id=tpm,chardev=tpm -device tpm-tis,tpmdev=tpm
+unseals() {
+    plasmavmc vm update shop --memory 256M --set "direct_boot={kernel: $MICRO/bzimage, initrd: $MICRO/initrd, cmdline: '$(<$MICRO/cmdline)'}"
+    plasmavmc vm start shop; soon says '^secret$' guest shop 'firmware get tpm'
+}
+sed -i '/^bios\|^efidisk0\|^net0/d' pve/qemu-server/100.conf
+variant 101 '$a tpmstate0: local-lvm:disk-3'; refuses 'version 1.2' plasmavmc import proxmox root@pve 101
+echo 'tpmstate0: local-lvm:disk-3,size=4M,version=v2.0' >>pve/qemu-server/100.conf
+says BitLocker plasmavmc import proxmox root@pve 100 --no-start; unseals
+
+plasmavmc vm stop shop --force; plasmavmc vm export shop out; mkdir state; cp $POOL/*/tpm2-00.permall state; plasmavmc vm delete shop
+refuses 'state of its TPM' plasmavmc import file out/libvirt.xml
+sed -i "s|version='2.0'/>|version='2.0'><source type='dir' path='$LAB/state'/></backend>|; /<kernel/d" out/libvirt.xml
+plasmavmc import file out/libvirt.xml --no-start; unseals
+"#;
+
 const FILES: &str = r#"
 # Data at both ends, and across the border between two of the parts in which a disk is read.
 truncate -s 300M disk.raw; qemu-io -f raw disk.raw -c 'write -P 1 0 1M' -c 'write -P 2 255M 2M' -c 'write -P 3 307196k 4k'
@@ -126,6 +196,13 @@ soon bash -c '[[ -z $(ls '$POOL') ]]'
 refuses 'network private works' plasmavmc import file shop.ova --network lan
 comes web-shop shop.ova; plasmavmc vm start web-shop; plasmavmc vm delete web-shop --force
 comes unpacked shop.ovf --name unpacked
+mkdir -p vapp/disks; qemu-img convert -O qcow2 disk.raw packed; gzip -1 <packed | split -b 10k -d -a 9 - 'vapp/disks/a b.qcow2.gz.'
+perl -0pe 's|shop-disk1.vmdk"|disks/a%20b.qcow2.gz" ovf:chunkSize="10240"|; s|<rasd:Address>.*?</rasd:Address>||;
+    s|<VirtualSystem .*</VirtualSystem>|<VirtualSystemCollection>$&$&</VirtualSystemCollection>|s' shop.ovf >vapp/two.ovf
+tar cf vapp.ova ./vapp; refuses 'web-shop, web-shop-2' plasmavmc import file vapp.ova --name one
+says 'web-shop-2 would be imported' plasmavmc import file vapp.ova --dry-run; comes web-shop-2 vapp.ova
+cp vapp/two.ovf linked; ln -s ../vapp/disks linked; refuses 'not a regular file' plasmavmc import file linked/two.ovf
+rm vapp/disks/*; head -c 500M /dev/zero | gzip -1 >'vapp/disks/a b.qcow2.gz.000000000'; refuses 'larger than' plasmavmc import file vapp
 qemu-img convert -O vmdk -o subformat=twoGbMaxExtentFlat disk.raw flat.vmdk; comes flat flat.vmdk --memory 128M
 truncate -s 1M flat-f001.vmdk; refuses 'file is (damaged or )?truncated' plasmavmc import file flat.vmdk --name short
 qemu-img convert -O vpc -o force_size=on disk.raw hyper.vhd; comes hyper hyper.vhd --memory 128M
@@ -153,6 +230,7 @@ case $1 in
 status) [[ -e stopped ]] && echo 'status: stopped' || echo 'status: running' ;;
 exec) cat ../root/usr/lib/os-release ;;
 shutdown) echo 'the last write' >../root/srv/index.html; touch stopped ;;
+start) rm stopped ;;
 esac
 END
 printf '#!/bin/sh\nexec tar -c --numeric-owner -C $PVE/../root .\n' >pve/bin/vzdump; chmod +x pve/bin/*
@@ -186,7 +264,12 @@ plasmavmc image import $DEBIAN --name debian-12 --replace
 PATH=$PVE/bin:$PATH
 refuses 'mp0 .bind mount of /tank/films' plasmavmc import proxmox root@pve 201 --yes
 [[ $(<pve/calls) != *shutdown* ]]
+says 'wiki would be imported' plasmavmc import proxmox root@pve 200 --network private --dry-run
+# An import is killed, and leaves the container stopped.
+plasmavmc import proxmox root@pve 200 --network private --host h1 --yes &
+soon says wiki plasmavmc vm list; kill -9 $!; touch pve/stopped
 says 'wiki was imported' plasmavmc import proxmox root@pve 200 --network private --host h1 --yes
+says 'start 200' cat pve/calls; [[ $(plasmavmc vm get wiki) != *unfinished* ]]
 "#;
 
 const AS_A_VM: &str = r#"
@@ -210,6 +293,16 @@ mod slow {
             run_script(cluster, 0, &format!("DEBIAN='{}'{CONTAINER}", debian.display())).await?;
             println!("{}", run_script(cluster, 0, AS_A_VM).await?);
             Ok(())
+        });
+    }
+
+    #[test]
+    fn a_secret_that_a_guest_has_sealed_in_its_tpm_comes_along_from_proxmox_and_libvirt() {
+        with(NamespaceCluster::build(1), async |cluster| {
+            let micro = plasmavmc_tests::lab::machine::guest_dir("micro")?;
+            run_script(cluster, 0, &format!("MICRO='{}'{PROXMOX}{TPM}", micro.display()))
+                .await
+                .map(drop)
         });
     }
 
