@@ -145,7 +145,9 @@ async fn watch_other_cluster(member: &Member, name: &ShortName, inventory: &Inve
             it.overdue = watch::overdue_text(it, &ages).or(empty);
         }
         // No later rehearsal would clear a failure.
-        target.rehearsal.take_if(|_| ages.is_empty() && has_taken_over);
+        target
+            .rehearsal
+            .take_if(|it| it.failure.is_some() && ages.is_empty() && has_taken_over);
     })
     .await?;
     if !ages.is_empty()

@@ -109,7 +109,10 @@ pub async fn take_over(context: &Context, mut args: TakeOverArgs) -> Result<(), 
     match plan_and_begin(context, &args.which, options, !args.yes).await {
         Ok(Some(operation)) => {
             progress::wait_or_detach(context, operation, args.which.wait, |ended| {
-                format!("took over {}", ended.subject)
+                match ended.subject.as_str() {
+                    "0 VMs" => "no VM had to be taken over".to_owned(),
+                    vms => format!("took over {vms}"),
+                }
             })
             .await
         }

@@ -84,8 +84,8 @@ fn access_templates(reason: Reason) -> &'static [&'static str] {
             "to only try it: plasmavmc backup rehearse",
         ],
         Reason::VmTransferred => &[
-            "to get it back with its newest data: plasmavmc backup take-over {vm}",
-            "to go on with the disks here: plasmavmc backup reclaim {vm}",
+            "for its newest data, hand it over there, and then: plasmavmc backup take-over {vm}",
+            "for the disks here, stop it there, and then: plasmavmc backup reclaim {vm}",
         ],
         Reason::NotInACluster => &[
             "create a cluster: plasmavmc cluster init",

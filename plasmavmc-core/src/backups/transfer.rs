@@ -134,8 +134,9 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
             TransferState::HandedOver => return None,
             TransferState::Lost { .. } if is_running(vm) => "It still runs here, and is being paused",
             TransferState::Lost { .. } => {
-                "It does not run here, and nothing was deleted. Hand it back from there, or delete it here. If you \
-                 did not expect this, somebody has the key of the target: reclaim the VM"
+                "It does not run here, and nothing was deleted. To get it back with its newest data, hand it over there, and \
+                 take it over here. To go on with the disks here, stop it there, and reclaim it. If nobody has taken it \
+                 over, somebody has stolen the key of the target"
             }
             _ => "That was interrupted, and the VM does not run: repeat the command, or reclaim the VM",
         };

@@ -101,8 +101,16 @@ impl Reclaim<'_> {
                 other.is_some_and(|it| it.has_released())
             }
         };
-        if is_outdated && !self.force {
-            return refuse("may have run in another cluster, so its disks here may be outdated. Hand it over there, and take it over here. \
+        // A thief may forge that, too, but mostly it shows that the VM really runs there.
+        let claim = other.and_then(|it| it.claim).map(|it| it.id);
+        let has_run_there = claim.is_some()
+            && self
+                .inventory
+                .iter()
+                .flat_map(|it| &it.backups)
+                .any(|it| it.vm == vm && it.claim == claim);
+        if (is_outdated || has_run_there) && !self.force {
+            return refuse("may run in another cluster, so its disks here may be outdated. Hand it over there, and take it over here. \
                  To go on with these disks instead, make sure that it does not run there, and force the reclaim".to_owned());
         }
         Ok(())

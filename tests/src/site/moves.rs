@@ -185,7 +185,7 @@ async fn fire(sites: &Sites<'_>, guests: &[Guest], delay_ms: u64) -> Result<[u64
         Some(lines.iter().rfind(|(_, line)| line.run == boot.run)?.0 - boot_ms)
     };
     let overlap_ms = guests.iter().filter_map(overlap_ms).max().unwrap_or(0);
-    sites.at_home("plasmavmc backup reclaim --all").await?;
+    sites.at_home("plasmavmc backup reclaim --all --force").await?;
     Ok([
         loss_ms,
         round_ms.context("no backup is listed")?,

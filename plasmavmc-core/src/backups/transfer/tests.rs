@@ -171,20 +171,27 @@ fn a_vm_that_another_cluster_has_taken_is_not_released_again() {
 }
 
 #[test]
-fn a_vm_neither_leaves_through_a_damaged_target_nor_is_reclaimed_against_a_hand_over() {
+fn a_vm_neither_leaves_through_a_damaged_target_nor_is_reclaimed_after_it_has_run_elsewhere() {
     let (mut view, target, mut new_id) = (planned().view, name("nas"), || operation_id(9));
-    let reclaim = Reclaim {
-        target: &target,
-        inventory: Some(&with_claims(&[Claim {
-            is_released: true,
+    for (is_released, has_backup) in [(true, false), (false, true), (false, false)] {
+        let mut inventory = with_claims(&[Claim {
+            is_released,
             ..claim(1, FAR, &[])
-        }])),
-        force: false,
-        now_ms: 0,
-    };
-    let record = view.vm_record(vm_id(1)).unwrap();
-    let refusal = reclaim.workflow(WorkflowBuilder::new(&mut new_id), &view, &[record]);
-    assert!(refusal.unwrap_err().message.contains("may be outdated"));
+        }]);
+        inventory.backups.extend(has_backup.then(|| backup(2, FAR, Some(1))));
+        let reclaim = Reclaim {
+            target: &target,
+            inventory: Some(&inventory),
+            force: false,
+            now_ms: 0,
+        };
+        let planned = reclaim.workflow(
+            WorkflowBuilder::new(&mut new_id),
+            &view,
+            &[view.vm_record(vm_id(1)).unwrap()],
+        );
+        assert_eq!(planned.is_err(), is_released || has_backup);
+    }
 
     view.backup_targets.get_mut(&target).unwrap().value.problem = crate::backups::DAMAGED_PREFIX.to_owned();
     let refusal = hand_over_workflow(WorkflowBuilder::new(&mut new_id), &view, vm_id(1), &target);
