@@ -42,6 +42,12 @@ impl FilesystemSpace {
         self.free_bytes.saturating_sub(self.resume_threshold_bytes())
     }
 
+    /// Whether the headroom has changed so much that other hosts must not wait for the next regular report.
+    pub fn differs_much_from(self, reported: Self) -> bool {
+        let (now, before) = (self.headroom_bytes(), reported.headroom_bytes());
+        now.abs_diff(before) > (now.max(before) / 4).max(16 * MIB)
+    }
+
     /// Whether VMs with growing disks have to wait; `was_low`: they wait already.
     pub fn is_low(self, was_low: bool) -> bool {
         let needed = if was_low {
@@ -144,6 +150,12 @@ mod tests {
             free_bytes: 9 * MIB + 1,
         };
         assert_eq!(space.to_string(), "has 9 MiB free and needs 120 MiB");
+        let with_free = |mib: u64| FilesystemSpace {
+            free_bytes: mib * MIB,
+            ..space
+        };
+        assert!(with_free(150).differs_much_from(space) && space.differs_much_from(with_free(150)));
+        assert!(!with_free(130).differs_much_from(space) && !with_free(900).differs_much_from(with_free(1000)));
     }
 
     #[test]

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::disk_space::{PoolSpaceMap, PoolSpaceStatus};
+use plasmavmc_core::disk_space::{FilesystemSpace, PoolSpaceMap, PoolSpaceStatus};
 use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::clock::next_tick;
@@ -50,10 +51,15 @@ async fn watch_pool(
     location: StorageLocation,
     sender: &watch::Sender<PoolSpaceMap>,
 ) {
-    let mut was_short = false;
+    let (mut was_short, mut reported) = (false, None);
     loop {
         let due = next_tick(POLL_INTERVAL);
-        let found = measure_pool(provisioner, pool, &location, was_short).await;
+        let space = provisioner.storage.volume_space(&location).await.ok().flatten();
+        if space.is_some_and(|now| reported.is_none_or(|reported| now.differs_much_from(reported))) {
+            provisioner.has_space_changed.store(true, Ordering::Relaxed);
+            reported = space;
+        }
+        let found = measure_pool(provisioner, pool, &location, space, was_short).await;
         if let Some(room) = &found {
             was_short = *room != PoolSpaceStatus::Enough;
         }
@@ -74,9 +80,10 @@ async fn measure_pool(
     provisioner: &Arc<Provisioner>,
     pool: &PoolName,
     location: &StorageLocation,
+    space: Option<FilesystemSpace>,
     was_short: bool,
 ) -> Option<PoolSpaceStatus> {
-    let space = provisioner.storage.volume_space(location).await.ok()??;
+    let space = space?;
     if !space.is_low(was_short) {
         return Some(PoolSpaceStatus::Enough);
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -169,6 +170,7 @@ impl InventoryCollector {
                 && (self.refresh_pools().await
                     | Self::probe_shared_pools(&mut self.probes, &self.provisioner).await
                     | self.files.refresh(&self.provisioner.cache).await
+                    | self.provisioner.has_space_changed.swap(false, Ordering::Relaxed)
                     || !has_links(&load.borrow()));
             let before = mem::replace(&mut polled_warnings, self.polled_warnings());
             let has_new_key = self.provisioner.networks.wireguard_key() != load.borrow().facts.wireguard_key;

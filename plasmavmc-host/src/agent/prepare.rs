@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use plasmavmc_core::firmware::MissingFirmware;
@@ -57,6 +58,8 @@ pub struct Provisioner {
     pub(super) uefi: UefiFirmwares,
     pub(super) claimant: Arc<Claimant>,
     pub(super) networks: HostNetworks,
+    /// The free space of a pool is far from that in the last heartbeat.
+    pub(super) has_space_changed: AtomicBool,
 }
 
 impl std::ops::Deref for Provisioner {
@@ -336,6 +339,7 @@ impl Provisioner {
             uefi: UefiFirmwares::installed(),
             claimant: Arc::new(claimant),
             networks: deps.networks,
+            has_space_changed: AtomicBool::default(),
         })
     }
 
