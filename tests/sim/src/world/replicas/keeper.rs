@@ -88,6 +88,11 @@ impl Keeper {
     pub(super) fn is_committing_beside(&self) -> bool {
         self.commit_beside.is_some()
     }
+
+    /// An action of the owner that is interrupted no longer waits for its commit. Otherwise no seal could begin.
+    pub(super) fn abandon_owner_commit(&mut self) {
+        self.commit_beside.take_if(|_| self.seal.is_none());
+    }
 }
 
 /// One step of a keeper, which is taken out of its server meanwhile.

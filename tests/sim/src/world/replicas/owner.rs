@@ -70,6 +70,9 @@ impl KeeperStep<'_> {
             let Some(outcome) = self.execute(&mut sim, role, &action) else {
                 break;
             };
+            if outcome == Outcome::Interrupted {
+                self.keeper.abandon_owner_commit();
+            }
             self.world.trace_replicas(self.site, self.vm, || match &outcome {
                 Outcome::Inspected(_) => "inspected".to_owned(),
                 outcome => format!("{action:?}: {outcome:?}"),
