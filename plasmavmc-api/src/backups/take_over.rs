@@ -143,10 +143,8 @@ impl TakeOver {
             target: &target,
             now_ms: wall_ms(),
         };
-        let is_watched = view
-            .backup_targets
-            .get(&target)
-            .is_some_and(|it| it.value.watch.is_some());
+        let stored = view.backup_targets.get(&target);
+        let is_watched = stored.is_some_and(|it| it.value.watch.is_some());
         let newest = selection.source(options.is_rehearsal && !is_watched)?;
         let (_, source) = read_manifest(host, backend, target.as_str(), &newest.id).await?;
         let listed = settings::backed_up_vms(&source)?;

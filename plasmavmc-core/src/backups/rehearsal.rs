@@ -6,14 +6,14 @@
 //! Must never: connect a copy to anything but other copies; write to the repository.
 
 use plasmavmc_types::{
-    HostId, LabelKey, LabelValue, NicNetwork, OperationId, OperationState, PrivateNetwork, RehearsalResult, ShortName,
-    SiteAction, StandIn, ValidationError, VmId, VmName, VmRecord, VmSpec, VmSpecFields, WorkAction, Workflow,
+    HostId, LabelKey, LabelValue, NicNetwork, OperationError, OperationId, OperationState, PrivateNetwork,
+    RehearsalResult, ShortName, SiteAction, StandIn, ValidationError, VmId, VmName, VmRecord, VmSpec, VmSpecFields,
+    WorkAction, Workflow,
 };
 
 use super::edit_target;
 use super::restored::uses_network;
 use crate::networks::addresses::vms_with_mac;
-use crate::operations::OperationResult;
 use crate::snapshots::is_first_online_host;
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -129,7 +129,7 @@ pub fn record_result(view: &ClusterView, target: &ShortName, failure: Option<Str
 pub fn record_end(
     view: &ClusterView,
     workflow: &Workflow,
-    outcome: &OperationResult,
+    outcome: &Result<String, OperationError>,
     now_ms: u64,
 ) -> Option<Transaction> {
     let WorkAction::Site(target, SiteAction::EndRehearsal { is_complete: true, .. }) = &workflow.items.last()?.action

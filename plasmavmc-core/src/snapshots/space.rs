@@ -13,7 +13,6 @@ use plasmavmc_types::{HostId, OperationId, PoolName, ReplicaState, RestorePoints
 
 use super::seals::TrustedSeals;
 use super::{disk_jobs, edit_restore_points, restorable_snapshots, restore_points};
-use crate::backups::is_temporary_vm;
 use crate::disk_space::{FilesystemSpace, check_replica_space};
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
 use crate::replicas::ReplicaSet;
@@ -175,7 +174,8 @@ pub fn check_restore(view: &ClusterView, host: HostId, spec: &VmSpec, data_bytes
     let left_bytes = |vm: &VmView| {
         let (restore, record) = (vm.live_restore()?, &vm.record.as_ref()?.value);
         let is_there = record.spec().own_pools() == pools && (vm.host() == Some(host) || view.is_shared_pool(pool));
-        (is_there && !is_temporary_vm(record)).then(|| restore.data_bytes.saturating_sub(restore.copied_bytes))
+        let is_copied = !record.was_made_temporary() || record.spec().deletion_protection;
+        (is_there && is_copied).then(|| restore.data_bytes.saturating_sub(restore.copied_bytes))
     };
     let other_bytes = view.vms.values().filter_map(left_bytes).fold(0, u64::saturating_add);
     let why = check_replica_space(pool_space(view, host, pool)?, data_bytes.saturating_add(other_bytes))?;
