@@ -64,7 +64,8 @@ fn last_repair_ms(input: &OwnerInput<'_>) -> Option<u64> {
 /// that, and a merge overwrites it. That no longer matters once a scrub has told of damage.
 fn may_hide_damage(input: &OwnerInput<'_>) -> bool {
     let last = scrub::last_report(input.view, input.vm, input.host);
-    input.peers().is_empty() && !last.is_some_and(ScrubReport::has_failed)
+    let is_unclean = ReplicaSet::for_vm(input.view, input.vm).is_some_and(|set| set.was_left_unclean());
+    (input.peers().is_empty() || is_unclean) && !last.is_some_and(ScrubReport::has_failed)
 }
 
 fn waits_for_scrub(input: &OwnerInput<'_>) -> bool {

@@ -4,6 +4,7 @@
 //!   it is on the VM's host   the VM moves to the intact one first
 //!   it cannot be opened      it leaves the set, its host moves its files aside, and a new replica is made
 //!   it has damaged data      it leaves the set, and a resync replaces all its layers
+//!   it may have copied some  it leaves the set, and a resync replaces what was written since the last checkpoint
 //! ```
 //!
 //! Must never: give up a replica unless an online host has another one of the set; take a replica from a guest that
@@ -29,10 +30,16 @@ pub fn give_up_unreadable(set: &ReplicaSet<'_>, now_ms: u64) -> Option<(HostId, 
     unreadable.find_map(|host| Some((*host, give_up(set, *host, now_ms)?)))
 }
 
+/// Whether a scrub has repaired damage on this host that the guest may have copied up, and no comparison can follow.
+fn may_have_copied_damage(set: &ReplicaSet<'_>, host: HostId) -> bool {
+    set.was_left_unclean() && set.scrub_report(host).is_some_and(|it| it.repaired_bytes > 0)
+}
+
 /// Whether a scrub has left damage on one host, another will not repair it, and none is known on the other host.
 fn is_worse(set: &ReplicaSet<'_>, damaged: HostId, intact: HostId) -> bool {
     let is_outdated = |host| set.scrub_report(host).is_some_and(|it| it.is_outdated);
-    set.is_damaged(damaged) && !set.is_damaged(intact) && !is_outdated(damaged) && !is_outdated(intact)
+    let is_suspect = may_have_copied_damage(set, damaged) && !may_have_copied_damage(set, intact);
+    (set.is_damaged(damaged) || is_suspect) && !set.is_damaged(intact) && !is_outdated(damaged) && !is_outdated(intact)
 }
 
 /// The leader's step: lets a replica with damaged data resync. Its scrub report makes that replace everything.
@@ -43,7 +50,10 @@ pub fn rebuild_damaged(set: &ReplicaSet<'_>, now_ms: u64) -> Option<(HostId, Tra
         .in_sync_except(primary)
         .filter(|_| set.is_in_sync(primary) && !is_busy);
     let host = others.find(|host| is_worse(set, *host, primary))?;
-    let write = record::request_resync(set, Transaction::new(), |other, _| other == host, now_ms)?;
+    // A replica that stayed in the set would keep it unclean, and the suspicion would never end.
+    let takes_all = may_have_copied_damage(set, host);
+    let is_selected = |other, state| other == host || takes_all && state == ReplicaState::InSync;
+    let write = record::request_resync(set, Transaction::new(), is_selected, now_ms)?;
     Some((host, write))
 }
 

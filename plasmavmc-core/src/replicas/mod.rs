@@ -232,6 +232,13 @@ impl<'a> ReplicaSet<'a> {
         record.clean && !record.live && self.is_member(host)
     }
 
+    /// Whether the VM stays off after its QEMU was killed. Its replicas may differ in the last writes, so they cannot be
+    /// sealed together or compared.
+    pub(crate) fn was_left_unclean(&self) -> bool {
+        let record = &self.replicas.value;
+        !record.clean && !record.live && !self.is_desired_on()
+    }
+
     /// The hosts with in-sync replicas, except `host`.
     pub(crate) fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
         self.set_members_except(host)

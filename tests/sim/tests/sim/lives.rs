@@ -138,6 +138,11 @@ fn damage_that_a_paused_guest_has_copied_up_is_repaired() {
 }
 
 #[test]
+fn damage_that_a_guest_has_copied_up_before_it_was_killed_is_replaced() {
+    assert_eq!(simulate_seed(3_537_428_689, None, None).0.violations, []);
+}
+
+#[test]
 fn a_host_with_slow_heartbeats_is_not_fenced_after_an_outage_of_the_switch() {
     assert_eq!(simulate_seed(384_178_737, None, None).0.violations, []);
 }
