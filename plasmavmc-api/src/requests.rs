@@ -5,7 +5,7 @@ use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, RequestRecord, Transaction};
-use plasmavmc_types::{OperationId, RequestId, VmId};
+use plasmavmc_types::{Generation, OperationId, RequestId, VmId, VmRecord};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -65,13 +65,29 @@ impl IdempotencyKey {
         vm: impl Into<Option<VmId>>,
         operation: Option<OperationId>,
     ) -> Transaction {
+        self.add_record(write, vm.into(), operation, None)
+    }
+
+    /// The same for an update that leaves its VM with this record.
+    pub fn record_update(&self, write: Transaction, record: &VmRecord) -> Transaction {
+        self.add_record(write, Some(record.id()), None, Some(record.generation()))
+    }
+
+    fn add_record(
+        &self,
+        write: Transaction,
+        vm: Option<VmId>,
+        operation: Option<OperationId>,
+        generation: Option<Generation>,
+    ) -> Transaction {
         let Some(id) = &self.id else {
             return write;
         };
         let request = RequestRecord {
             content_sha256: self.content_sha256,
-            vm: vm.into(),
+            vm,
             operation,
+            generation,
             at_ms: wall_ms(),
         };
         write.create(Entry::Request(id.clone(), request))

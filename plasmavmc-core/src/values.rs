@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    AttemptId, FirmwarePart, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName, PortRanges,
-    Role, ShortName, SshKey, Timings, TokenId, UserName, VmId, VmName, Volume,
+    AttemptId, FirmwarePart, Generation, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName,
+    PortRanges, Role, ShortName, SshKey, Timings, TokenId, UserName, VmId, VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -151,6 +151,9 @@ pub struct RequestRecord {
     pub content_sha256: [u8; 32],
     pub vm: Option<VmId>,
     pub operation: Option<OperationId>,
+    /// Of the VM after an update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
     pub at_ms: u64,
 }
 

@@ -131,7 +131,9 @@ async fn an_update_that_changed_nothing_is_not_made_later() {
     assert_eq!(changed.generation, vm.generation + 1);
     // The first request again, from a client that never got its response.
     let again = update(change(64, "r1")).await.unwrap();
-    assert_eq!(again.spec.unwrap().memory_mb, 128);
+    assert_eq!((again.generation, again.spec.unwrap().memory_mb), (vm.generation, 64));
+    let stored_mb = |view: &plasmavmc_core::view::ClusterView| view.vm_records().next().unwrap().spec().memory_mb;
+    assert_eq!(cluster.cache.read(stored_mb), 128);
     check(
         update(change(256, "r1")).await,
         Code::AlreadyExists,

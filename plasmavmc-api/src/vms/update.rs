@@ -8,8 +8,8 @@ use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::vms::devices::SpecDiff;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{check_size, spec_from_api};
-use plasmavmc_store::{Key, Transaction, failpoint};
-use plasmavmc_types::{Role, Validator, VmId, VmRecord, VmSpec};
+use plasmavmc_store::{Key, RequestRecord, Transaction, failpoint};
+use plasmavmc_types::{Role, Validator, VmRecord, VmRecordFields, VmSpec};
 
 use super::hardware::{complete_disk_locations, complete_hardware};
 use super::images::{resolve_images, whole_disk_id};
@@ -88,13 +88,11 @@ pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Ca
         ..request.clone()
     };
     let idempotency_key = IdempotencyKey::new("UpdateVm", &request.request_id, &content)?;
-    match commit_update(backend, &request, &idempotency_key, caller.role).await? {
-        // Return what this call wrote, without later changes by others: a caller that builds on those would undo them
-        // unnoticed.
-        UpdateOutcome::Applied(record) => Ok(backend
-            .read_with_heartbeats(|view, heard| VmPresenter::new(view, heard, &backend.scope).vm_from_record(&record))),
-        UpdateOutcome::AlreadyApplied(vm) => current_vm(backend, vm).ok_or(ApiError::VmNotFound(request.id)),
-    }
+    let record = commit_update(backend, &request, &idempotency_key, caller.role).await?;
+    // Return what this call wrote, without later changes by others: a caller that builds on those would undo them
+    // unnoticed.
+    Ok(backend
+        .read_with_heartbeats(|view, heard| VmPresenter::new(view, heard, &backend.scope).vm_from_record(&record)))
 }
 
 /// What an update would do. It is refused for the same reasons, except for quotas and races.
@@ -131,10 +129,27 @@ pub(super) fn check_request_size(request: &api::UpdateVmRequest) -> Result<(), A
     Ok(checks.into_result(())?)
 }
 
-enum UpdateOutcome {
-    Applied(Box<VmRecord>),
-    /// Updated by an earlier call with the same request id.
-    AlreadyApplied(VmId),
+/// The answer to an update that is repeated: its generation, and its fields as far as they still fit the others.
+fn repeated_update(
+    backend: &Backend,
+    view: &ClusterView,
+    request: &api::UpdateVmRequest,
+    first: &RequestRecord,
+) -> Option<VmRecord> {
+    let (current, generation) = (view.vm_record(first.vm?)?, first.generation?);
+    if current.generation() == generation {
+        return Some(current.clone());
+    }
+    let with_spec = |spec| {
+        VmRecord::from_fields(VmRecordFields {
+            spec,
+            generation,
+            ..current.clone().into()
+        })
+    };
+    let written = parse_update(&backend.scope.redacted_view(view), current.spec(), request).ok();
+    let mut specs = written.into_iter().chain([current.spec().clone()]);
+    specs.find_map(|spec| with_spec(spec).ok())
 }
 
 async fn commit_update(
@@ -142,7 +157,7 @@ async fn commit_update(
     request: &api::UpdateVmRequest,
     idempotency_key: &IdempotencyKey,
     role: Role,
-) -> Result<UpdateOutcome, ApiError> {
+) -> Result<VmRecord, ApiError> {
     if let Some(requested) = &request.spec
         && changes_nics(request)
     {
@@ -151,27 +166,23 @@ async fn commit_update(
     let store = backend.with_failpoint(failpoint::UPDATE);
     let updated = store.change(|view, _| {
         if let Some(first) = idempotency_key.previous_request(view, &backend.scope)? {
-            let vm = first
-                .vm
-                .ok_or_else(|| ApiError::RequestVmDeleted(idempotency_key.id()))?;
-            return Ok((None, UpdateOutcome::AlreadyApplied(vm)));
+            let record = repeated_update(backend, view, request, &first);
+            return Ok((None, record.ok_or_else(|| ApiError::VmNotFound(request.id.clone()))?));
         }
         let (stored, spec) = next_spec(backend, view, role, request)?;
         let vm = stored.value.id();
-        let write = idempotency_key.record(Transaction::new().expect(Key::VmRecord(vm), stored.revision), vm, None);
+        let write = Transaction::new().expect(Key::VmRecord(vm), stored.revision);
         if *stored.value.spec() == spec {
             // The request is recorded all the same: repeated after others have changed the VM, it must not undo that.
-            return Ok((
-                idempotency_key.has_id().then_some(write),
-                UpdateOutcome::Applied(Box::new(stored.value)),
-            ));
+            let write = idempotency_key.record_update(write, &stored.value);
+            return Ok((idempotency_key.has_id().then_some(write), stored.value));
         }
         let record = stored.value.with_spec(spec.clone())?;
         let write = backend
             .scope
             .charge_vm_quota(view, vm, &spec, write.update_vm(&stored.value, record.clone()))?;
         let write = backups::rename_vm_in_plans(view, &stored.value, &spec.name, write);
-        Ok((Some(write), UpdateOutcome::Applied(Box::new(record))))
+        Ok((Some(idempotency_key.record_update(write, &record)), record))
     });
     updated.await
 }

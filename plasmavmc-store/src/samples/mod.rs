@@ -199,6 +199,7 @@ pub fn request_record() -> RequestRecord {
         content_sha256: [7; 32],
         vm: Some(vm_id(1)),
         operation: Some(OperationId::from_uuid(uuid(5))),
+        generation: None,
         at_ms: 1_700_000_000_000,
     }
 }

@@ -567,12 +567,13 @@ prop_compose! {
     pub fn any_request()(
         content_sha256 in any::<[u8; 32]>(),
         (vm, operation) in (option::of(any_uuid()), option::of(any_uuid())),
-        at_ms in any::<u64>(),
+        (generation, at_ms) in any::<(Option<u64>, u64)>(),
     ) -> RequestRecord {
         RequestRecord {
             content_sha256,
             vm: vm.map(VmId::from_uuid),
             operation: operation.map(OperationId::from_uuid),
+            generation: generation.map(Generation::from_raw),
             at_ms,
         }
     }

@@ -102,6 +102,7 @@ async fn requests_and_tokens_are_kept_for_a_day() {
             content_sha256: [0; 32],
             vm: None,
             operation: None,
+            generation: None,
             at_ms: at_ms(number),
         };
         write.create(Entry::Request(id(number), request))
@@ -138,6 +139,7 @@ async fn no_more_requests_are_kept_than_there_is_room_for() {
             content_sha256: [0; 32],
             vm: None,
             operation: None,
+            generation: None,
             at_ms: now_ms - HOUR_MS + number,
         };
         write.create(Entry::Request(id(number), request))
