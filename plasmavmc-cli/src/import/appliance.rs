@@ -98,39 +98,26 @@ impl Appliance {
         Ok(Part { file, offset: 0, size })
     }
 
-    /// What has to be joined to get a disk.
-    pub fn parts(&self, disk: &DiskFile) -> Result<Vec<Part>, Failure> {
-        let mut parts = Vec::new();
-        loop {
-            let chunk = disk.path.with_added_extension(format!("{:09}", parts.len()));
-            let name = if disk.is_chunked { &chunk } else { &disk.path };
-            match self.find(name) {
-                Ok(part) if disk.is_chunked => parts.push(part),
-                Ok(part) => return Ok(vec![part]),
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !parts.is_empty() => return Ok(parts),
-                Err(error) => return Err(Failure::io(format!("read disk {}", name.display()), error)),
-            }
-        }
+    pub fn find_disk(&self, disk: &DiskFile) -> Result<Part, Failure> {
+        self.find(&disk.path)
+            .map_err(|error| Failure::io(format!("read disk {}", disk.path.display()), error))
     }
 
     /// Whether qemu-img needs a temporary copy of a disk.
     pub fn must_unpack(&self, disk: &DiskFile) -> bool {
         let is_vmdk = disk.path.extension().is_some_and(|it| it.eq_ignore_ascii_case("vmdk"));
-        disk.is_gzipped || disk.is_chunked || self.members.is_some() && !is_vmdk
+        disk.is_gzipped || self.members.is_some() && !is_vmdk
     }
 
     /// `size_mb` is what the definition says. The image lasts as long as the directory that comes with it.
     pub async fn open_disk(&self, disk: &DiskFile, size_mb: u64) -> Result<(SourceImage, Option<TempDir>), Failure> {
-        let parts = self.parts(disk)?;
-        match (&parts[..], &self.members) {
-            ([part], None) if !self.must_unpack(disk) => return Ok((SourceImage::open(&part.file, None).await?, None)),
-            ([part], Some(_)) if !self.must_unpack(disk) => {
-                return Ok((
-                    SourceImage::open_in_archive(&part.file, part.offset, part.size).await?,
-                    None,
-                ));
-            }
-            _ => {}
+        let part = self.find_disk(disk)?;
+        if !self.must_unpack(disk) {
+            let image = match self.members {
+                None => SourceImage::open(&part.file, None).await?,
+                Some(_) => SourceImage::open_in_archive(&part.file, part.offset, part.size).await?,
+            };
+            return Ok((image, None));
         }
         let failed = |error| {
             Failure::io(
@@ -142,27 +129,24 @@ impl Appliance {
         let directory = tempfile::tempdir().map_err(failed)?;
         let copy = directory.path().join(name.strip_suffix(".gz").unwrap_or(&name));
         let (to, is_gzipped) = (copy.clone(), disk.is_gzipped);
-        let unpacked = tokio::task::spawn_blocking(move || unpack(&parts, is_gzipped, size_mb, &to)).await;
+        let unpacked = tokio::task::spawn_blocking(move || unpack(&part, is_gzipped, size_mb, &to)).await;
         unpacked.map_err(io::Error::other).flatten().map_err(failed)?;
         Ok((SourceImage::open(&copy, None).await?, Some(directory)))
     }
 }
 
-fn unpack(parts: &[Part], is_gzipped: bool, size_mb: u64, to: &Path) -> io::Result<()> {
+fn unpack(part: &Part, is_gzipped: bool, size_mb: u64, to: &Path) -> io::Result<()> {
     let mut copy = File::create_new(to)?;
-    let mut joined: Box<dyn Read> = Box::new(io::empty());
-    for part in parts {
-        joined = Box::new(joined.chain(part.reader()?));
-    }
+    let mut packed = part.reader()?;
     if !is_gzipped {
-        return io::copy(&mut joined, &mut copy).map(drop);
+        return io::copy(&mut packed, &mut copy).map(drop);
     }
     // An image has its tables besides the data.
     let limit = size_mb
         .saturating_add(size_mb / 8)
         .saturating_add(64)
         .saturating_mul(1 << 20);
-    match io::copy(&mut MultiGzDecoder::new(joined).take(limit), &mut copy)? < limit {
+    match io::copy(&mut MultiGzDecoder::new(packed).take(limit), &mut copy)? < limit {
         true => Ok(()),
         false => Err(io::Error::other("it is larger than its definition says")),
     }

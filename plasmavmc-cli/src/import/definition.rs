@@ -31,8 +31,6 @@ pub struct DiskFile {
     /// The format that libvirt declares. Backing files are allowed only if this is set.
     pub format: Option<String>,
     pub is_gzipped: bool,
-    /// It is split into files that end in `.000000000` and so on.
-    pub is_chunked: bool,
 }
 
 impl DiskFile {

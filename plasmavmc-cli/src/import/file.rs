@@ -247,7 +247,7 @@ impl SourceVm {
                     Some(SourceImage::open(&file.path, file.format.as_deref()).await?)
                 }
                 Some(file) if is_dry_run && appliance.must_unpack(file) && disk.size_mb > 0 => {
-                    appliance.parts(file).map(|_| None)?
+                    appliance.find_disk(file).map(|_| None)?
                 }
                 Some(file) => {
                     if appliance.must_unpack(file) {

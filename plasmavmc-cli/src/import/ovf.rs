@@ -170,9 +170,13 @@ fn read_disk<'a>(definition: &mut VmDefinition, envelope: Node<'a, 'a>, resource
             "disk {name:?} is compressed with {compression:?}: unpack it, and import that file"
         ));
     }
+    if !xml_attribute(file, "chunkSize").is_empty() {
+        return Err(format!(
+            "disk {name:?} is split into several files: join them with cat, and remove chunkSize from the OVF file"
+        ));
+    }
     let file = DiskFile {
         is_gzipped: compression == "gzip" || name.ends_with(".gz"),
-        is_chunked: !xml_attribute(file, "chunkSize").is_empty(),
         ..DiskFile::at(relative_disk_path(&name)?)
     };
     definition.add_disk(bus, size_mb.unwrap_or(0), Some(file));

@@ -196,13 +196,14 @@ soon bash -c '[[ -z $(ls '$POOL') ]]'
 refuses 'network private works' plasmavmc import file shop.ova --network lan
 comes web-shop shop.ova; plasmavmc vm start web-shop; plasmavmc vm delete web-shop --force
 comes unpacked shop.ovf --name unpacked
-mkdir -p vapp/disks; qemu-img convert -O qcow2 disk.raw packed; gzip -1 <packed | split -b 10k -d -a 9 - 'vapp/disks/a b.qcow2.gz.'
-perl -0pe 's|shop-disk1.vmdk"|disks/a%20b.qcow2.gz" ovf:chunkSize="10240"|; s|<rasd:Address>.*?</rasd:Address>||;
+mkdir -p vapp/disks; qemu-img convert -O qcow2 disk.raw packed; gzip -1 <packed >'vapp/disks/a b.qcow2.gz'
+perl -0pe 's|shop-disk1.vmdk"|disks/a%20b.qcow2.gz"|; s|<rasd:Address>.*?</rasd:Address>||;
     s|<VirtualSystem .*</VirtualSystem>|<VirtualSystemCollection>$&$&</VirtualSystemCollection>|s' shop.ovf >vapp/two.ovf
+sed 's|gz"|& ovf:chunkSize="10240"|' vapp/two.ovf >split.ovf; refuses 'join them' plasmavmc import file split.ovf
 tar cf vapp.ova ./vapp; refuses 'web-shop, web-shop-2' plasmavmc import file vapp.ova --name one
 says 'web-shop-2 would be imported' plasmavmc import file vapp.ova --dry-run; comes web-shop-2 vapp.ova
 cp vapp/two.ovf linked; ln -s ../vapp/disks linked; refuses 'not a regular file' plasmavmc import file linked/two.ovf
-rm vapp/disks/*; head -c 500M /dev/zero | gzip -1 >'vapp/disks/a b.qcow2.gz.000000000'; refuses 'larger than' plasmavmc import file vapp
+rm vapp/disks/*; head -c 500M /dev/zero | gzip -1 >'vapp/disks/a b.qcow2.gz'; refuses 'larger than' plasmavmc import file vapp
 qemu-img convert -O vmdk -o subformat=twoGbMaxExtentFlat disk.raw flat.vmdk; comes flat flat.vmdk --memory 128M
 truncate -s 1M flat-f001.vmdk; refuses 'file is (damaged or )?truncated' plasmavmc import file flat.vmdk --name short
 qemu-img convert -O vpc -o force_size=on disk.raw hyper.vhd; comes hyper hyper.vhd --memory 128M
