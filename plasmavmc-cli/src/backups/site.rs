@@ -6,12 +6,13 @@ use plasmavmc_proto::api::{
     BackupWatch, GetBackupSettingsRequest, HandOverVmRequest, Operation, PlanTakeOverRequest, ReclaimVmsRequest,
     RemoveBackupTargetRequest, TakeOverOptions, TakeOverRequest, UpdateBackupTargetRequest,
 };
+use plasmavmc_types::Reason;
 
 use super::add_target;
 use crate::args::{ReclaimArgs, RecoveryArgs, TakeOverArgs, WaitArgs, WatchTargetArgs};
 use crate::client::UnaryCall;
 use crate::context::Context;
-use crate::failure::{ExitKind, Failure};
+use crate::failure::Failure;
 use crate::progress::{self, ProgressLine};
 use crate::show::{item_line, now_ms, take_over_text, targets_table};
 use crate::vms::{confirm, is_interactive};
@@ -59,10 +60,11 @@ async fn plan_and_begin(
             "nothing was changed, because VM {0} cannot be restored: {1}. Resolve that, or add --except {0}",
             vm.name, vm.problem
         );
-        return Err(Failure::Backups {
+        return Err(Failure::refused(
+            format!("begin the {what}"),
+            Reason::TakeOverBlocked,
             message,
-            exit_kind: ExitKind::Failed,
-        });
+        ));
     }
     if which.dry_run {
         return Ok(None);

@@ -10,6 +10,7 @@ use std::io;
 use std::time::Duration;
 
 use plasmavmc_proto::api::Operation;
+use plasmavmc_types::Reason;
 use tonic::{Code, Status};
 
 pub use response::ErrorResponse;
@@ -176,6 +177,19 @@ impl Failure {
         Failure::Rejected {
             action: action.into(),
             answer: Box::new(ErrorResponse::from_status(status)),
+        }
+    }
+
+    /// What a server would answer, when a plan has shown that already.
+    pub fn refused(action: impl Into<String>, reason: Reason, message: String) -> Self {
+        let code = Code::from(reason.code().grpc_number().cast_signed());
+        let answer = ErrorResponse {
+            reason: reason.as_str().to_owned(),
+            ..ErrorResponse::from_status(&Status::new(code, message))
+        };
+        Failure::Rejected {
+            action: action.into(),
+            answer: Box::new(answer),
         }
     }
 
