@@ -209,8 +209,9 @@ mod slow {
     #[test]
     fn damage_that_a_killed_guest_has_copied_up_is_replaced_from_the_replica() {
         after_a_write_beside_damage(
-            "plasmavmc vm stop db --force; says 'KiB repaired' plasmavmc vm scrub db
-            soon identical; soon plasmavmc vm start db; has db precious",
+            "plasmavmc vm stop db --force; refuses 'KiB repaired' plasmavmc vm scrub db
+            soon says 'db was moved from' plasmavmc events; soon identical; protected
+            plasmavmc vm start db; has db precious",
         );
     }
 
@@ -224,7 +225,7 @@ mod slow {
             let steps = r#"protected; put db precious; plasmavmc vm scrub db
                 layer=$(grep -l precious $POOL/*.layer-*); at=$(grep -abom1 precious $layer | cut -d: -f1)
                 printf x | dd of=$layer bs=1 seek=$at conv=notrunc,fsync
-                guest db 'echo beside | dd of=/dev/vda bs=512 seek=1 conv=sync,fsync oflag=direct'; refuses mismatch identical"#;
+                guest db 'echo beside | dd of=/dev/vda bs=4k seek=1 conv=sync,fsync oflag=direct'; refuses mismatch identical"#;
             script(cluster, host, &format!("{steps}\n{then}")).await
         });
     }
