@@ -27,6 +27,22 @@ use crate::upgrade::{PeerStatus, peer_statuses};
 use crate::workflow_call::WorkflowCall;
 use crate::{Api, LocalHost, Member, find_host, power, show};
 
+/// Needs no quorum: it is for clusters that do not work.
+async fn report(member: &Member, backend: &Backend, name: &str) -> Result<api::HostReport, ApiError> {
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(25);
+    if backend.scope.is_limited() {
+        return Err(Rejection::needs_all_vm_access("read the logs of a host").into());
+    }
+    let host = backend.read_view(|view| find_host(view, name))?;
+    let answer = member.call_host(host, None, TIMEOUT, |mut server| async move {
+        server.get_report(api::GetHostReportRequest::default()).await
+    });
+    answer.await.map_err(|status| {
+        let message = format!("host {name} does not respond: {}", status.message());
+        rejection(Reason::HostUnresponsive, message).into()
+    })
+}
+
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
     backend.catch_up_unless_stale(stale).await?;
     let mut hosts: Vec<api::Host> = backend.read_with_heartbeats(|view, heartbeat_ages| {
@@ -394,6 +410,10 @@ impl HostService for Api {
         to_rpc_result(
             crate::telemetry::fetch_for_host(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await,
         )
+    }
+
+    async fn get_host_report(&self, request: Request<api::GetHostReportRequest>) -> RpcResult<api::HostReport> {
+        to_rpc_result(report(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await)
     }
 
     async fn drain_host(&self, request: Request<DrainHostRequest>) -> RpcResult<api::Host> {

@@ -41,7 +41,7 @@ mod tests {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish, Shell::Elvish, Shell::PowerShell] {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "plasmavmc", &mut script);
-            assert!(String::from_utf8(script).unwrap().contains("support-bundle"), "{shell}");
+            assert!(String::from_utf8(script).unwrap().contains("move-disk"), "{shell}");
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::show::Printer;
 use crate::{
-    app, bundle, cluster, convert, doctor, environments, events, first_steps, guests, host, images, kv, manual,
-    networks, operations, patch, vms, volume,
+    app, cluster, convert, doctor, environments, events, first_steps, guests, host, images, kv, manual, networks,
+    operations, patch, report, vms, volume,
 };
 
 /// Subcommands of `plasmavmc-server` that users may try here by mistake.
@@ -132,7 +132,7 @@ async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
         Command::Whatif { lose, lose_zone } => host::simulate_failure(&context, lose, lose_zone).await,
         Command::Kv(command) => kv::run(&context, command).await,
         Command::Doctor(args) => doctor::run(&context, args).await,
-        Command::SupportBundle(args) => bundle::run(&context, args).await,
+        Command::Report(args) => report::run(&context, args).await,
         Command::Completions { .. } | Command::Man { .. } | Command::Convert(_) | Command::Schema => Ok(()),
     }
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!   agent       the session, the loop of the VMs, networks, guests, migration
 //!   devices     USB and PCI devices, also on a witness
+//!   drives      the health of its drives
 //!   node        the service Node: what this host does for the API of any server
 //!   operations  snapshot, revert, backup, restore, import, export; the scheduler of backup plans
 //!   package     checks and installs a new version
@@ -13,6 +14,8 @@
 
 pub mod agent;
 pub mod devices;
+mod drives;
 pub mod node;
 pub mod operations;
 pub mod package;
+mod program;

@@ -14,6 +14,7 @@ mod authority;
 mod invitation;
 mod keyring;
 mod public;
+mod redact;
 mod tls;
 pub mod totp;
 
@@ -24,6 +25,7 @@ pub use authority::{Authority, Fingerprint};
 pub use invitation::{Invitation, Secret};
 pub use keyring::{Keyring, LockedKeyring, remove_inactive_authorities};
 pub use public::{CertificateError, PublicCertificate, is_dns_name};
+pub use redact::{REDACTED_TEXT, is_secret_name, redact_text};
 pub use tls::{HostTls, certificate_host_id, pinned_client_config};
 
 #[derive(Debug, thiserror::Error)]

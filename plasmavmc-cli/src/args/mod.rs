@@ -50,7 +50,7 @@ pub use images::{ImageArgs, ImageCommand, ImportArgs};
 pub use oidc::OidcCommand;
 pub use patch::{PatchArgs, RebootPolicyArg};
 pub use spec::{CreateArgs, GuestArgs, HardwareArgs, VmPolicyArgs};
-pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
+pub use tools::{DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs, ReportArgs};
 pub use vms::{
     BootMilestone, CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, MilestoneArgs, PowerArgs,
     ProxyArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UpdateArgs,
@@ -292,9 +292,12 @@ pub enum Command {
     /// Check this machine and the connection to the cluster
     #[command(after_help = "Examples:\n  plasmavmc doctor\n  sudo plasmavmc doctor --dir /var/lib/plasmavmc")]
     Doctor(DoctorArgs),
-    /// Collect diagnostic information, without secrets, into a .tar file
-    #[command(after_help = "Example:\n  plasmavmc support-bundle --to /tmp/plasmavmc-support.tar")]
-    SupportBundle(BundleArgs),
+    /// Write one file for a bug report, without secrets
+    ///
+    /// It has the versions, the problems, the VMs, the operations and the decisions of the cluster. For an admin, it also has
+    /// the logs and the hardware of all hosts that respond. It shows names and addresses, so read it before you publish it.
+    #[command(after_help = "Example:\n  plasmavmc report --to /tmp/plasmavmc-report.tar")]
+    Report(ReportArgs),
     /// Generate shell completions
     #[command(after_help = "Example:\n  plasmavmc completions bash > /etc/bash_completion.d/plasmavmc")]
     Completions { shell: clap_complete::Shell },

@@ -113,8 +113,8 @@ pub struct DoctorArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct BundleArgs {
-    /// Output file [default: plasmavmc-support-TIME.tar in the current directory]
+pub struct ReportArgs {
+    /// Output file [default: plasmavmc-report-TIME.tar in the current directory]
     #[arg(long, value_name = "FILE")]
     pub to: Option<PathBuf>,
 }

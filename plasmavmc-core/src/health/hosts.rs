@@ -151,8 +151,10 @@ fn warnings(view: &ClusterView, id: HostId, facts: &HostInfo) -> Vec<(String, Pr
     let name = view.host_name(id);
     let mut counts = BySubject::<usize>::new();
     let problem = |warning: &String| {
-        // The numbers in a warning change while it lasts. Several warnings may differ in nothing else.
-        let words: String = warning.chars().filter(|it| !it.is_ascii_digit()).collect();
+        // The numbers in a warning, and the details after its first sentence, change while it lasts. Several warnings
+        // may differ in nothing else.
+        let sentence = warning.split(". ").next().unwrap_or_default();
+        let words: String = sentence.chars().filter(|it| !it.is_ascii_digit()).collect();
         let count = counts.entry(words.clone()).or_default();
         *count += 1;
         let problem = Problem::with_delay(LONG_DELAY_MS, format!("host {name}: {warning}"));

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::cluster_pools::ClusterPools;
 use super::heartbeat::HeartbeatPayload;
@@ -34,6 +35,7 @@ use super::probe;
 use super::probe::SharedPoolProbes;
 use super::referenced_files::ReferencedFiles;
 use super::vms::HostUsage;
+use crate::drives::{DriveProblem, DriveWatcher};
 
 const KIB_PER_MIB: u64 = 1024;
 /// Texts in a heartbeat are truncated to this length.
@@ -105,6 +107,8 @@ pub struct InventoryCollector {
     limitations: Limitations,
     ports: watch::Receiver<PortStatus>,
     port_prober: JoinHandle<Option<()>>,
+    drives: watch::Receiver<Vec<DriveProblem>>,
+    _drive_watcher: AbortOnDropHandle<()>,
     usage: watch::Receiver<HostUsage>,
 }
 
@@ -118,7 +122,11 @@ impl InventoryCollector {
         stop: &CancellationToken,
     ) -> Self {
         let (ports, port_prober) = ports::start(host, provisioner.cache.clone(), &provisioner.config, stop.clone());
+        let (problems, drives) = watch::channel(Vec::new());
+        let watcher = DriveWatcher::new(provisioner.pools().clone(), &provisioner.config.state_dir);
         Self {
+            drives,
+            _drive_watcher: AbortOnDropHandle::new(plasmavmc_store::task::spawn(watcher.run(problems))),
             ports,
             port_prober,
             probes: SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools()),
@@ -282,7 +290,17 @@ impl InventoryCollector {
 
     /// The warnings whose changes nothing announces.
     fn polled_warnings(&self) -> Vec<String> {
-        [self.provisioner.networks.warnings(), self.provisioner.images.warnings()].concat()
+        let (provisioner, host) = (&self.provisioner, self.probes.host());
+        let problems = self.drives.borrow().clone();
+        let drives = problems
+            .iter()
+            .map(|it| provisioner.cache.read(|view| it.warning(view, host)));
+        [
+            drives.collect(),
+            provisioner.networks.warnings(),
+            provisioner.images.warnings(),
+        ]
+        .concat()
     }
 
     /// Collects all facts. The state of shared pools comes from the probes. `warnings` are further warnings for people.

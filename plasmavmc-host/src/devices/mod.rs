@@ -13,6 +13,8 @@ pub(crate) mod pci;
 mod scan;
 mod usb;
 
+pub(crate) use scan::printable;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;

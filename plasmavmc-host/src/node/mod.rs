@@ -9,6 +9,7 @@ mod history;
 mod images;
 mod listings;
 mod power;
+mod report;
 mod service;
 mod telemetry;
 mod upgrade;

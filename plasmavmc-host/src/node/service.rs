@@ -16,10 +16,10 @@ use plasmavmc_identity::certificate_host_id;
 use plasmavmc_proto::api::{
     CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
     DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, ExportVmRequest, ExportVmResponse,
-    GetVmTelemetryRequest, GuestHealth, GuestInfo, HostPackage, ImportVmRequest, ImportVmResponse, ListVolumesRequest,
-    ListVolumesResponse, Operation, PackageRequest, PullImageRequest, ReadGuestFileRequest, ReadGuestFileResponse,
-    RepairGuestRequest, RepairGuestResponse, SendPackageRequest, VmUsages, WriteGuestFileRequest,
-    WriteGuestFileResponse, agent,
+    GetHostReportRequest, GetVmTelemetryRequest, GuestHealth, GuestInfo, HostPackage, HostReport, ImportVmRequest,
+    ImportVmResponse, ListVolumesRequest, ListVolumesResponse, Operation, PackageRequest, PullImageRequest,
+    ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest, RepairGuestResponse, SendPackageRequest, VmUsages,
+    WriteGuestFileRequest, WriteGuestFileResponse, agent,
 };
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
@@ -339,6 +339,10 @@ impl Node for NodeService {
         request: Request<GetHistoryRequest>,
     ) -> RpcResult<plasmavmc_proto::api::agent::Telemetry> {
         Ok(Response::new(self.local.recorder.read(request.into_inner()).await?))
+    }
+
+    async fn get_report(&self, _: Request<GetHostReportRequest>) -> RpcResult<HostReport> {
+        Ok(Response::new(Box::pin(super::report::collect()).await))
     }
 
     async fn list_usage(&self, _: Request<ListUsageRequest>) -> RpcResult<VmUsages> {

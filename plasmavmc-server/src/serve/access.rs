@@ -82,7 +82,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
             "plasmavmc.HostService",
             "DrainHost" | "ActivateHost" | "PrepareHostShutdown" | "SetBalancing" | "SetHostZone",
         ) => ADMIN,
-        ("plasmavmc.HostService", "PowerHost" | "RebootCluster" | "ShutDownCluster") => ADMIN,
+        ("plasmavmc.HostService", "PowerHost" | "RebootCluster" | "ShutDownCluster" | "GetHostReport") => ADMIN,
         ("plasmavmc.HostService", "GetHostTelemetry") => VIEWER,
         ("plasmavmc.NetworkService", "ListNetworks") => VIEWER,
         ("plasmavmc.NetworkService", "CreateNetwork" | "UpdateNetwork" | "DeleteNetwork") => ADMIN,

@@ -14,6 +14,52 @@ fn a_new_vm_that_is_too_large_for_a_replica_comes_with_a_note() {
     });
 }
 
+#[test]
+fn a_failing_drive_is_a_problem_that_names_its_pool_and_its_vms() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        // No drive of a test machine has SMART, and its pool may be on none.
+        let programs = r#"mkdir bin; program() { printf '#!/bin/sh\necho %s; exit %s\n' "'$2'" $3 | install -m 755 /dev/stdin bin/$1; }
+            program smartctl '{"smart_status": {"passed": false}}' 8
+            program lsblk '{"blockdevices": [{"path": "/dev/sdx", "type": "disk", "model": "Disk", "serial": "S7",
+                "children": [{"maj:min": "'$(findmnt -nro MAJ:MIN -T $POOL | tail -1)'"}]}]}' 0
+            echo -n $PWD/bin:$PATH"#;
+        let path = run_script(cluster, 0, programs).await?;
+        cluster.restart_server(0, &[("PATH", &path)]).await?;
+        let script = "soon says 'h1: drive /dev/sdx .Disk, serial S7. is failing.* pool default, with no VM' plasmavmc cluster status
+            plasmavmc vm create db --vcpus 1 --memory 16M --agent none --disk size=8M
+            plasmavmc vm create diskless --vcpus 1 --memory 16M --agent none
+            soon says 'is failing.* pool default, with VM db. Drain this host' plasmavmc cluster status";
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
+
+#[test]
+fn a_report_has_the_logs_of_all_hosts_and_no_planted_secret() {
+    with(NamespaceCluster::build(3), async |cluster| {
+        let script = r#"
+            printf '#cloud-config\npassword: PLANTED1\n' >user-data
+            plasmavmc vm create db --vcpus 1 --memory 16M --agent none --stopped --user-data user-data --notes PLANTED2 \
+                --label api-token=PLANTED3
+            plasmavmc alert webhook http://me:PLANTED4@127.0.0.1:1/PLANTED5; plasmavmc alert test || true
+            plasmavmc image pull a --url 'http://127.0.0.1:1/a.qcow2?signature=PLANTED6' --format qcow2 --sha256 $(printf %064d 0) --timeout 5s || true
+            plasmavmc backup target add nas $LAB/nas >secrets 2>&1
+            plasmavmc user add ann --role viewer >>secrets 2>&1; plasmavmc cluster token >>secrets 2>&1
+            grep -oE '[0-9a-zA-Z]{26,}' secrets >patterns; echo PLANTED >>patterns
+
+            plasmavmc report --to report.tar; mkdir report; tar xf report.tar -C report --strip-components 1
+            for host in h1 h2 h3; do
+                says INFO cat report/hosts/$host/log.txt; says 'QEMU emulator' cat report/hosts/$host/qemu.txt
+            done
+            says '"db"' cat report/vms.json; says '127.0.0.1:1/.removed' grep -r . report
+            if grep -rFf patterns report; then exit 1; fi"#;
+        run_script(cluster, 0, script).await?;
+        cluster.server(2).expect("it runs").kill();
+        let script = "plasmavmc report --to dead.tar; says 'hosts/h3: .*does not respond' tar xOf dead.tar --wildcards '*/missing.txt'
+            says hosts/h2/log.txt tar tf dead.tar";
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
+
 mod slow {
     use std::time::Duration;
 

@@ -13,7 +13,7 @@ import { Check, Checks, Field, FileField, Mistakes, useForm } from '../../parts/
 import { Waiting, useLoaded } from '../../parts/load';
 import { Copy, State, Table } from '../../parts/show';
 import { go } from '../../route';
-import { sendFile } from '../../transfer';
+import { saveFile, sendFile } from '../../transfer';
 import { showTask } from '../tasks/details';
 import { AfterTheft } from './theft';
 
@@ -39,6 +39,13 @@ function Invitation({ line }: { line: string }) {
     </Report>
   );
 }
+
+export const downloadReport = ({ id, name }: Host) =>
+  attempt(`get the log of ${name}`, async () => {
+    const { parts } = await api.hosts.getHostReport({ id });
+    const sections = parts.map((part) => `==> ${part.name} <==\n${part.error || part.text}\n`);
+    await saveFile(`plasmavmc-${name}.txt`, [{ data: new TextEncoder().encode(sections.join('\n')) }]);
+  });
 
 export function SetZone({ host: { id, name, zone } }: { host: Host }) {
   const form = useForm({ zone });

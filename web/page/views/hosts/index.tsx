@@ -1,5 +1,18 @@
 // The hosts: all of them, and one in detail.
-import { Info, MapPin, PackageCheck, Plus, Power, RotateCw, Scale, Server, Trash2, Unplug, Wrench } from 'lucide';
+import {
+  Download,
+  Info,
+  MapPin,
+  PackageCheck,
+  Plus,
+  Power,
+  RotateCw,
+  Scale,
+  Server,
+  Trash2,
+  Unplug,
+  Wrench,
+} from 'lucide';
 import { api } from '../../api';
 import { hosts, status } from '../../cluster';
 import { duration, hostState, mebibytes, time } from '../../format';
@@ -15,7 +28,18 @@ import { route } from '../../route';
 import { isAdmin, me } from '../../session';
 import { sentence } from '../../words';
 import { Activity } from '../tasks/activity';
-import { Balance, RemoveHost, SetZone, Upgrade, drain, inviteHost, powerHost, rebootAll, shutDownAll } from './actions';
+import {
+  Balance,
+  RemoveHost,
+  SetZone,
+  Upgrade,
+  downloadReport,
+  drain,
+  inviteHost,
+  powerHost,
+  rebootAll,
+  shutDownAll,
+} from './actions';
 import { Gauges, usageOf } from './usage';
 
 const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
@@ -102,6 +126,7 @@ function HostActions({ host }: { host: Host }) {
       <Menu
         label="More actions"
         actions={[
+          { label: 'Download log', icon: Download, run: () => downloadReport(host) },
           { label: 'Set zone…', icon: MapPin, run: () => open(<SetZone host={host} />) },
           {
             label: 'Remove from the cluster…',

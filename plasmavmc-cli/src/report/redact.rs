@@ -1,19 +1,16 @@
-//! Removes secrets: the values of fields and of kernel parameters whose names suggest one, and what users tell
-//! cloud-init or run in guests, which often contains passwords.
+//! Removes secrets: the values of fields and of kernel parameters whose names suggest one, the paths and logins of URLs,
+//! and what users tell cloud-init or run in guests, which often contains passwords.
 
+use plasmavmc_identity::{REDACTED_TEXT, is_secret_name, redact_text};
 use plasmavmc_json::Node;
-
-const REDACTED_TEXT: &str = "(removed)";
-const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "user_data"];
 
 /// Returns the tree without secrets.
 pub fn redact_secrets(node: &Node) -> Node {
     match node {
         Node::Mapping(fields) => {
-            let field = |(name, value): (&Node, &Node)| match (name.as_str().unwrap_or_default(), value) {
-                ("script" | "notes", Node::String(text)) if !text.is_empty() => (name.clone(), REDACTED_TEXT.into()),
-                ("cmdline", Node::String(text)) => (name.clone(), redact_cmdline(text).into()),
-                (secret, Node::String(text)) if is_secret(secret) && !text.is_empty() => {
+            let is_secret = |name: &str| matches!(name, "script" | "notes") || is_secret_name(name);
+            let field = |(name, value): (&Node, &Node)| match value {
+                Node::String(text) if is_secret(name.as_str().unwrap_or_default()) && !text.is_empty() => {
                     (name.clone(), REDACTED_TEXT.into())
                 }
                 _ => (name.clone(), redact_secrets(value)),
@@ -21,23 +18,9 @@ pub fn redact_secrets(node: &Node) -> Node {
             Node::Mapping(fields.iter().map(field).collect())
         }
         Node::Sequence(items) => items.iter().map(redact_secrets).collect(),
+        Node::String(text) => redact_text(text).into(),
         other => other.clone(),
     }
-}
-
-fn is_secret(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    SECRET_WORDS.iter().any(|word| name.contains(word))
-}
-
-fn redact_cmdline(cmdline: &str) -> String {
-    let word = |word: &str| match word.split_once('=') {
-        Some((name, _)) if is_secret(name) => format!("{name}={REDACTED_TEXT}"),
-        // A URL contains the user's password before the host.
-        Some((name, value)) if value.contains("://") && value.contains('@') => format!("{name}={REDACTED_TEXT}"),
-        _ => word.to_owned(),
-    };
-    cmdline.split(' ').map(word).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

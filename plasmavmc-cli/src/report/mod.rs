@@ -1,8 +1,7 @@
-//! `plasmavmc support-bundle`: one file with everything that a supporter needs to see.
+//! `plasmavmc report`: one file for a bug report.
 //!
-//! All content comes through the public API, which contains no secrets. Values in kernel command lines that look like
-//! secrets are removed as well. The bundle lists what could not be collected, because it is made for clusters that do
-//! not work.
+//! All content comes through the public API, which returns no secret of the cluster. What looks like a secret of a user
+//! is removed as well. The report lists what could not be collected, because it is made for clusters that do not work.
 
 mod metrics;
 mod redact;
@@ -10,11 +9,15 @@ mod redact;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::StreamExt;
+use plasmavmc_identity::redact_text;
 use plasmavmc_json::{ApiMessage, Node, to_node};
-use plasmavmc_proto::api::{ClusterStatusRequest, ExplainVmRequest, ListHostsRequest, ListVmsRequest};
+use plasmavmc_proto::api::{
+    ClusterStatusRequest, ExplainVmRequest, GetHostReportRequest, Host, ListHostsRequest, ListVmsRequest,
+};
 use redact::redact_secrets;
 
-use crate::args::{BundleArgs, EventsArgs};
+use crate::args::{EventsArgs, ReportArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{event_line, format_timestamp, print};
@@ -22,33 +25,34 @@ use crate::{events, operations, vms};
 
 /// In a large cluster, only the VMs in the worst state are explained.
 const MAX_EXPLAINED_VMS: usize = 50;
+const HOSTS_AT_ONCE: usize = 8;
 const MAX_OPERATIONS: u32 = 1000;
 const EVENTS_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
+pub async fn run(context: &Context, args: ReportArgs) -> Result<(), Failure> {
     let now_ms = context.screen.now_ms;
-    let stem = format!("plasmavmc-support-{}", format_timestamp(now_ms).replace(':', ""));
+    let stem = format!("plasmavmc-report-{}", format_timestamp(now_ms).replace(':', ""));
     let to = args.to.unwrap_or_else(|| PathBuf::from(format!("{stem}.tar")));
-    let mut bundle = Bundle {
+    let mut report = Report {
         archive: tar::Builder::new(Vec::new()),
         directory: stem,
         modified_s: now_ms / 1000,
         missing: Vec::new(),
     };
-    bundle.collect_diagnostics(context).await;
-    let missing = bundle.missing.len();
+    report.collect_diagnostics(context).await;
+    let missing = report.missing.len();
     let failure = |error| Failure::io(format!("write {}", to.display()), error);
-    let bytes = bundle.into_tar().map_err(failure)?;
+    let bytes = report.into_tar().map_err(failure)?;
     tokio::fs::write(&to, bytes).await.map_err(failure)?;
     if missing > 0 {
         context.print_note(&format!(
-            "{missing} parts could not be collected; see missing.txt in the bundle"
+            "missing.txt in the report lists what could not be collected ({missing})"
         ));
     }
     print(&to.display().to_string())
 }
 
-struct Bundle {
+struct Report {
     archive: tar::Builder<Vec<u8>>,
     /// The directory inside the archive that contains all files.
     directory: String,
@@ -56,7 +60,7 @@ struct Bundle {
     missing: Vec<String>,
 }
 
-impl Bundle {
+impl Report {
     async fn collect_diagnostics(&mut self, context: &Context) {
         let client = &context.client;
         let servers: Vec<&str> = client.servers().iter().map(|server| server.address()).collect();
@@ -70,6 +74,9 @@ impl Bundle {
         self.add_json("status.json", status.map(|status| to_node(&status)));
         // With `stale`, a server that is cut off still returns what it knows.
         let hosts = client.call("list hosts", ListHostsRequest { stale: true }).await;
+        if let Ok(answer) = &hosts {
+            self.add_hosts(context, &answer.hosts).await;
+        }
         self.add_list("hosts.json", hosts.map(|answer| answer.hosts));
         self.add_vms(context).await;
         let operations = operations::fetch_all(context, "", true, MAX_OPERATIONS).await;
@@ -80,6 +87,28 @@ impl Bundle {
             match metrics::fetch(server).await {
                 Ok(text) => self.add_file(&name, &text),
                 Err(why) => self.missing.push(format!("{name}: {why}")),
+            }
+        }
+    }
+
+    async fn add_hosts(&mut self, context: &Context, hosts: &[Host]) {
+        context.print_note("collecting the logs of the hosts");
+        let calls = hosts.iter().map(|host| {
+            let request = GetHostReportRequest { id: host.id.clone() };
+            context.call("get its logs", request)
+        });
+        let answers: Vec<_> = futures::stream::iter(calls).buffered(HOSTS_AT_ONCE).collect().await;
+        for (Host { name: host, .. }, answer) in hosts.iter().zip(answers) {
+            let parts = answer.map(|it| it.parts).unwrap_or_else(|failure| {
+                self.missing.push(format!("hosts/{host}: {failure}"));
+                Vec::new()
+            });
+            for part in parts {
+                let name = format!("hosts/{host}/{}.txt", part.name);
+                match part.error.as_str() {
+                    "" => self.add_file(&name, &part.text),
+                    error => self.missing.push(format!("{name}: {error}")),
+                }
             }
         }
     }
@@ -108,7 +137,7 @@ impl Bundle {
         match events::fetch_history(context, &EventsArgs::default(), None, EVENTS_IDLE_TIMEOUT).await {
             Ok(events) => {
                 let lines: String = events.iter().map(|event| format!("{}\n", event_line(event))).collect();
-                self.add_file("events.txt", &lines);
+                self.add_file("events.txt", &redact_text(&lines));
             }
             Err(failure) => self.missing.push(format!("events.txt: {failure}")),
         }
@@ -141,7 +170,7 @@ impl Bundle {
 
     fn into_tar(mut self) -> std::io::Result<Vec<u8>> {
         if !self.missing.is_empty() {
-            self.add_file("missing.txt", &format!("{}\n", self.missing.join("\n")));
+            self.add_file("missing.txt", &redact_text(&format!("{}\n", self.missing.join("\n"))));
         }
         self.archive.into_inner()
     }
