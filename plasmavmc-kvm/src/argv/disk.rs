@@ -22,7 +22,6 @@ const PORTS_PER_SATA: usize = 6;
 /// With the default, the first write to a cluster also writes a whole table of 64 KiB.
 const L2_ENTRY_BYTES: u64 = 4096;
 pub(super) const SCSI_CONTROLLER_ID: &str = "scsi";
-pub(super) const IOTHREAD_ID: &str = "disks";
 
 /// How an image is opened.
 struct ImageOpenOptions {
@@ -359,6 +358,8 @@ pub(super) fn disk_device(
     // The quorum driver drops discards, and passes on writes of zeros. Without UNMAP, Linux trims by WRITE SAME, and
     // Windows not at all.
     let trims_by_zeros = disk.bus == DiskBus::VirtioScsi && spec.is_replicated() && spec.os != GuestOs::Windows;
+    // It gets no iothread. QEMU 7.2 moves a disk into that thread whenever the guest initializes it, and aborts if a merge
+    // is running then.
     let device = QemuObject::device(driver, disk_device_id(&disk.name))
         .with_optional("max_unmap_size", trims_by_zeros.then_some(0))
         .with("drive", drive_node(disk, resources))
@@ -368,10 +369,6 @@ pub(super) fn disk_device(
         // pause it forever, so read errors are reported to the guest.
         .with("werror", "stop")
         .with("rerror", "report")
-        .with_optional(
-            "iothread",
-            (resources.iothread && disk.bus == DiskBus::VirtioBlk).then_some(IOTHREAD_ID),
-        )
         .with_optional("serial", disk_serial(disk))
         .with_optional("bootindex", boot_index);
     attachment.apply_to_device(device)

@@ -101,8 +101,6 @@ pub struct VmResources {
     pub vhost_net: bool,
     /// For disks that do not choose.
     pub default_aio: DiskAio,
-    /// Whether virtio-blk disks share a thread of their own, instead of using QEMU's main loop.
-    pub iothread: bool,
     /// The volumes whose backing layer is still being restored. QEMU reads it through [`crate::file::RESTORE_SOCKET`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restoring: Vec<DiskLocation>,
@@ -335,10 +333,6 @@ fn write_disks(
     slots: &PciSlots,
     arguments: &mut ArgvBuilder,
 ) -> Result<(), PreflightError> {
-    if resources.iothread {
-        let thread = option::QemuObject::new("qom-type", "iothread").with("id", disk::IOTHREAD_ID);
-        arguments.push_json("-object", &thread);
-    }
     let (mut scsi, mut sata) = (0.., 0..);
     for (index, disk) in spec.disks.iter().enumerate() {
         let field = format!("disks[{index}]");

@@ -104,7 +104,6 @@ fn read(path: &Path, images: &str) -> ArgvCase {
         generation_id: None,
         vhost_net: false,
         default_aio: Default::default(),
-        iothread: false,
         incoming: None,
         images: file.placed.images,
         taps: file.placed.taps,

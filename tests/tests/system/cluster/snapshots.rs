@@ -38,6 +38,29 @@ has() { soon says "^$2\$" guest $1 "dd if=/dev/\$(ls /dev | grep -m1 '^[sv]da') 
 layers() { [[ $(ls $POOL | grep -c "$1.*layer-") == $2 ]]; }
 "#;
 
+#[test]
+fn a_guest_in_a_shared_pool_can_boot_during_a_merge() {
+    let cluster = NamespaceCluster::build_with_pool(2, plasmavmc_tests::lab::hosts::HostDiskKind::Directory);
+    with(cluster, async |cluster| {
+        cluster.until_pool_shared().await?;
+        // Its boot sector resets the machine, so the BIOS initializes the disk several times a second.
+        let steps = r#"printf '\xb0\xfe\xe6\x64\xf4' >loop.raw; truncate -s 510 loop.raw; printf '\x55\xaa' >>loop.raw
+            truncate -s 64M loop.raw
+            plasmavmc import file loop.raw --name db --memory 64M --pool shared --no-start
+            is_merged() { [[ $(ls $SHARED | grep -c layer-) == 1 ]]; }
+            for number in {1..9}; do
+                qemu-io -c "write -P $number 1M 60M" $(ls $SHARED/*disk0* | grep -v 'layer-\|claims'); plasmavmc vm snapshot create db s$number
+            done
+            plasmavmc vm start db
+            for number in {1..8}; do plasmavmc vm snapshot delete db s$number; done
+            soon is_merged; said=$(plasmavmc vm get db); echo "$said" >&2; [[ $said != *signal* ]]"#;
+        let shared = cluster.shared_pool()?.display();
+        run_script(cluster, 0, &format!("SHARED={shared}\n{steps}"))
+            .await
+            .map(drop)
+    });
+}
+
 mod slow {
     use super::*;
 
