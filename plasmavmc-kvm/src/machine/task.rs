@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use plasmavmc_guard::wire::{ChildInfo, ChildKey};
+use plasmavmc_guard::wire::{ChildInfo, ChildKey, ExitReason};
 use plasmavmc_types::QemuRunState;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -383,6 +383,9 @@ impl MachineTask {
             }
         }
         let output = log_tail(&self.directory.path());
+        if matches!(exit, ExitReason::Signalled { .. }) && !output.is_empty() {
+            tracing::warn!(vm = %self.key.vm, ?output, "the last output of QEMU");
+        }
         remove_runtime_dir(Arc::clone(&self.directory)).await;
         self.state.send_modify(|state| {
             state.phase = next_phase(state.phase, &PhaseEvent::ProcessEnded(exit));
