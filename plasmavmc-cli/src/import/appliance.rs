@@ -58,6 +58,11 @@ impl Appliance {
                 io::Error::other("the file is damaged or not a tar archive. If it is compressed, unpack it")
             })?;
             let name = PathBuf::from_iter(entry.path()?.components().filter(|it| *it != Component::CurDir));
+            if entry.header().entry_type().is_gnu_sparse() {
+                return Err(io::Error::other(
+                    "it has a sparse file: unpack it with tar, and import its .ovf file",
+                ));
+            }
             let (file, offset, size) = (path.to_owned(), entry.raw_file_position(), entry.size());
             if offset.saturating_add(size) > length {
                 return Err(io::Error::other("the file is truncated"));

@@ -60,9 +60,10 @@ pub async fn run(context: &Context, args: ImportFileArgs) -> Result<(), Failure>
         };
         imported.await.inspect_err(|_| {
             if index > 0 {
+                let left = Vec::from_iter(vms[index..].iter().map(|it| it.definition.vm.name.as_str()));
                 context.print_note(&format!(
-                    "the VMs before it are imported. Go on with --only {}",
-                    vm.name
+                    "the VMs before it are imported. Go on with --only, once for each of these: {}",
+                    left.join(", ")
                 ));
             }
         })?;

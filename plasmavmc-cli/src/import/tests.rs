@@ -213,3 +213,26 @@ fn what_cannot_be_imported_is_refused_with_the_reason() {
     }
     assert!(parse_definition(DOMAIN, false).is_err());
 }
+
+#[test]
+fn only_the_first_connected_port_group_is_the_lan() {
+    let mut text = VMX.to_owned() + "ethernet0.startConnected = \"FALSE\"\n";
+    for (card, group) in [(2, "WAN"), (3, "DMZ"), (4, "WAN")] {
+        text += &format!("ethernet{card}.present = \"TRUE\"\nethernet{card}.networkName = \"{group}\"\n");
+    }
+    let named = |name: &str| Some(plasmavmc_proto::api::nic::Network::Named(name.to_owned()));
+    let cards = vmx::read_vmx(&text).unwrap().vm.nics;
+    assert_eq!(
+        Vec::from_iter(cards.into_iter().map(|it| it.network)),
+        ["private", "private", "lan", "private", "lan"].map(named)
+    );
+}
+
+#[test]
+fn an_extent_may_say_that_it_begins_at_the_start_of_its_file() {
+    assert_eq!(
+        vmx::flat_extent("a", "RW 8 VMFS \"a-flat.vmdk\" 0"),
+        Ok(("a-flat.vmdk", 4096))
+    );
+    assert!(vmx::flat_extent("a", "RW 8 VMFS \"a-flat.vmdk\" 10").is_err());
+}

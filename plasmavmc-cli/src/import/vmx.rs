@@ -86,21 +86,33 @@ pub fn read_vmx(text: &str) -> Result<VmDefinition, String> {
         definition.add_new_tpm();
     }
     read_disks(&mut definition, &settings);
-    for card in settings.devices("ethernet") {
-        let is_static = settings.of(card, "addresstype").eq_ignore_ascii_case("static");
-        let mac = parse_mac(settings.of(card, if is_static { "address" } else { "generatedaddress" }));
-        let network = match settings.of(card, "connectiontype") {
-            "" | "bridged" => LAN_NETWORK,
-            _ => PRIVATE_NETWORK,
-        };
-        definition.add_nic(network, settings.of(card, "virtualdev"), &mac.unwrap_or_default());
-    }
+    read_cards(&mut definition, &settings);
     for device in settings.devices("pcipassthru") {
         definition.add_unsupported_device(format!("the PCI device {device}"));
     }
     match definition.files.is_empty() {
         true => Err("the VM has no disk".to_owned()),
         false => Ok(definition),
+    }
+}
+
+/// Only the first port group is taken for the LAN. The others may be those that a firewall keeps apart from it.
+fn read_cards(definition: &mut VmDefinition, settings: &Settings) {
+    let mut lan = None;
+    for card in settings.devices("ethernet") {
+        let is_static = settings.of(card, "addresstype").eq_ignore_ascii_case("static");
+        let mac = parse_mac(settings.of(card, if is_static { "address" } else { "generatedaddress" }));
+        let group = [settings.of(card, "networkname"), settings.of(card, "dvs.portgroupid")].concat();
+        let is_bridged = matches!(settings.of(card, "connectiontype"), "" | "bridged")
+            && !settings.of(card, "startconnected").eq_ignore_ascii_case("false");
+        let is_in_lan = is_bridged && *lan.get_or_insert_with(|| group.clone()) == group;
+        if is_bridged && !is_in_lan {
+            definition.add_note(format!(
+                "{card} was in another port group, {group:?}, so it is not connected to the LAN"
+            ));
+        }
+        let network = if is_in_lan { LAN_NETWORK } else { PRIVATE_NETWORK };
+        definition.add_nic(network, settings.of(card, "virtualdev"), &mac.unwrap_or_default());
     }
 }
 
@@ -159,6 +171,7 @@ pub fn flat_extent<'a>(name: &str, descriptor: &'a str) -> Result<(&'a str, u64)
     };
     let parse = |line: &'a str| {
         let (sectors, file) = line.strip_prefix("RW ")?.trim_end().split_once(" VMFS \"")?;
+        let file = file.strip_suffix(" 0").unwrap_or(file);
         let file = file.strip_suffix('"').filter(|file| !file.contains('/'))?;
         Some((file, sectors.parse::<u64>().ok()?.checked_mul(512)?))
     };

@@ -200,6 +200,7 @@ mkdir -p vapp/disks; qemu-img convert -O qcow2 disk.raw packed; gzip -1 <packed 
 perl -0pe 's|shop-disk1.vmdk"|disks/a%20b.qcow2.gz"|; s|<rasd:Address>.*?</rasd:Address>||;
     s|<VirtualSystem .*</VirtualSystem>|<VirtualSystemCollection>$&$&</VirtualSystemCollection>|s' shop.ovf >vapp/two.ovf
 sed 's|gz"|& ovf:chunkSize="10240"|' vapp/two.ovf >split.ovf; refuses 'join them' plasmavmc import file split.ovf
+truncate -s 9M holes; tar cSf holes.ova shop.ovf holes; refuses 'unpack it with tar' plasmavmc import file holes.ova
 tar cf vapp.ova ./vapp; refuses 'web-shop, web-shop-2' plasmavmc import file vapp.ova --name one
 says 'web-shop-2 would be imported' plasmavmc import file vapp.ova --dry-run; comes web-shop-2 vapp.ova
 cp vapp/two.ovf linked; ln -s ../vapp/disks linked; refuses 'not a regular file' plasmavmc import file linked/two.ovf
