@@ -93,6 +93,8 @@ pub struct DriveWatcher {
     errors: BTreeMap<String, ErrorCount>,
     /// The last answer of each drive that has ever given one.
     answers: BTreeMap<String, Health>,
+    /// How to name each drive that has held a pool, and which ones.
+    pool_drives: BTreeMap<String, (String, BTreeSet<PoolName>)>,
 }
 
 impl DriveWatcher {
@@ -102,6 +104,7 @@ impl DriveWatcher {
             errors_file: state_dir.join(ERRORS_FILE),
             errors: BTreeMap::new(),
             answers: BTreeMap::new(),
+            pool_drives: BTreeMap::new(),
         }
     }
 
@@ -136,27 +139,43 @@ impl DriveWatcher {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             ran => drop(ran?),
         }
-        let mut found = Vec::new();
-        for drive in list_drives().await? {
-            let Some((text, remedy)) = self.check_drive(&drive).await else {
-                continue;
-            };
-            let mut pools = BTreeSet::new();
-            for (pool, location) in self.pools.locations() {
+        let mut file_systems = Vec::new();
+        for (pool, location) in self.pools.locations() {
+            if !self.pools.is_shared(&pool) && self.pools.ceph(&pool).is_none() {
                 // A pool that does not answer has a warning of its own.
-                let is_local = !self.pools.is_shared(&pool) && self.pools.ceph(&pool).is_none();
-                if is_local
-                    && layout::file_system_of(&location.directory)
-                        .await
-                        .is_ok_and(|it| drive.holds(&it))
-                {
-                    pools.insert(pool);
-                }
+                file_systems.extend(layout::file_system_of(&location.directory).await.map(|it| (pool, it)));
             }
-            let text = format!("drive {} {text}", drive.describe());
-            found.push(DriveProblem { text, remedy, pools });
+        }
+        let drives = list_drives().await?;
+        let mut found = self.vanished(&drives);
+        for drive in drives {
+            let held = file_systems.iter().filter(|(_, it)| drive.holds(it));
+            let pools = BTreeSet::from_iter(held.map(|(pool, _)| pool.clone()));
+            self.pool_drives.insert(drive.id(), (drive.describe(), pools.clone()));
+            if let Some((text, remedy)) = self.check_drive(&drive).await {
+                let text = format!("drive {} {text}", drive.describe());
+                found.push(DriveProblem { text, remedy, pools });
+            }
         }
         Ok(found)
+    }
+
+    /// The kernel drops a dead drive, and a pool on a mirror goes on without it.
+    fn vanished(&mut self, drives: &[layout::BlockDevice]) -> Vec<DriveProblem> {
+        self.pool_drives.retain(|_, (_, pools)| {
+            pools.retain(|pool| self.pools.directory(pool).is_some());
+            !pools.is_empty()
+        });
+        let gone = self
+            .pool_drives
+            .iter()
+            .filter(|(id, _)| drives.iter().all(|it| it.id() != **id));
+        let problem = |(_, (name, pools)): (_, &(String, BTreeSet<PoolName>))| DriveProblem {
+            text: format!("drive {name} has vanished"),
+            remedy: "Check the drive and its cable. If you have replaced it, restart the server of this host",
+            pools: pools.clone(),
+        };
+        gone.map(problem).collect()
     }
 
     async fn check_drive(&mut self, drive: &layout::BlockDevice) -> Option<(String, &'static str)> {
@@ -193,5 +212,24 @@ mod tests {
             readings.map(|(errors, now_ms)| count.update(errors, now_ms)),
             [false, true, true, false, true, false]
         );
+    }
+
+    #[test]
+    fn a_drive_that_has_held_a_pool_is_missed() {
+        let (state, name) = (std::path::Path::new("/nowhere"), PoolName::new("ssd").unwrap());
+        let pool = plasmavmc_disks::pools::LocalPool {
+            directory: state.join("ssd"),
+            is_shared: false,
+            ceph: None,
+        };
+        let mut watcher = DriveWatcher::new(Pools::new([(name.clone(), pool)].into(), state), state);
+        for (id, pools) in [("mirror", vec![name.clone()]), ("left", vec![name]), ("stick", vec![])] {
+            watcher
+                .pool_drives
+                .insert(id.to_owned(), (id.to_owned(), pools.into_iter().collect()));
+        }
+        let left = serde_json::from_value(serde_json::json!({"serial": "left"})).unwrap();
+        let texts = Vec::from_iter(watcher.vanished(&[left]).into_iter().map(|it| it.text));
+        assert_eq!(texts, ["drive mirror has vanished"]);
     }
 }

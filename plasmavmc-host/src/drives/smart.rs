@@ -4,17 +4,19 @@ use serde_json::Value;
 
 /// From this wear on, there is just time to get another SSD.
 const WORN_PERCENT: u64 = 90;
-/// The attributes of SATA that count sectors which could not be read, and have not been replaced yet.
-const UNREADABLE_IDS: [u64; 2] = [197, 198];
-/// Those that count reallocated sectors, and errors that could not be corrected.
-const ERROR_IDS: [u64; 2] = [5, 187];
-/// Vendors use the same id for different things, so these go by the name that smartctl knows for the model.
-const LIFE_LEFT_NAMES: [&str; 5] = [
-    "Media_Wearout_Indicator",
-    "Percent_Lifetime_Remain",
-    "Remaining_Lifetime_Perc",
-    "SSD_Life_Left",
-    "Wear_Leveling_Count",
+// Vendors use the same attribute of SATA for different things, so each must also have the name that smartctl knows for
+// the model.
+/// Sectors that could not be read, and have not been replaced yet.
+const UNREADABLE: [(u64, &str); 2] = [(197, "Pending"), (198, "Uncorr")];
+/// Reallocated sectors, and errors that could not be corrected.
+const ERRORS: [(u64, &str); 3] = [(5, "Realloc"), (5, "Retired"), (187, "Uncorr")];
+/// Their values count down from 100. That of Western Digital, 230, counts up.
+const LIFE_LEFT: [(u64, &str); 5] = [
+    (169, "Remaining_Lifetime_Perc"),
+    (177, "Wear_Leveling_Count"),
+    (202, "Percent_Lifetime_Remain"),
+    (231, "SSD_Life_Left"),
+    (233, "Media_Wearout_Indicator"),
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,6 +24,7 @@ pub struct Health {
     /// The drive's own verdict.
     pub is_failing: bool,
     pub worn_percent: u64,
+    /// Some healthy SSDs show a single one now and then, which does not count.
     pub unreadable_sectors: u64,
     /// In all of its life.
     pub errors: u64,
@@ -31,25 +34,31 @@ impl Health {
     /// `None`: it has no SMART, or did not answer.
     pub fn parse(json: &Value) -> Option<Self> {
         let number = |pointer| json.pointer(pointer).and_then(Value::as_u64);
-        let attributes = || json["ata_smart_attributes"]["table"].as_array().into_iter().flatten();
-        let counts = |ids: [u64; 2]| {
-            let found = attributes().filter(move |it| ids.iter().any(|id| it["id"] == *id));
-            // Some drives keep other counters in the upper bytes.
-            found.filter_map(|it| Some(it["raw"]["value"].as_u64()? & 0xffff))
+        let attributes = |wanted: &'static [(u64, &str)]| {
+            let all = json["ata_smart_attributes"]["table"].as_array().into_iter().flatten();
+            all.filter(move |it| {
+                let name = it["name"].as_str().unwrap_or_default();
+                wanted.iter().any(|(id, word)| it["id"] == *id && name.contains(word))
+            })
         };
-        let life_left = attributes().filter(|it| LIFE_LEFT_NAMES.iter().any(|name| it["name"] == *name));
-        let life_left = life_left.filter_map(|it| it["value"].as_u64().filter(|left| *left > 0));
+        // Some drives keep other counters in the upper bytes.
+        let counts = |wanted| attributes(wanted).filter_map(|it| Some(it["raw"]["value"].as_u64()? & 0xffff));
+        let life_left = attributes(&LIFE_LEFT).filter_map(|it| {
+            // Drives that smartctl does not know have a plain counter there, whose value is always 0.
+            let may_be_counter = it["id"] == 177 || it["id"] == 233;
+            it["value"].as_u64().filter(|left| *left > 0 || !may_be_counter)
+        });
         let wear = life_left
             .map(|left| 100_u64.saturating_sub(left))
             .chain(number("/nvme_smart_health_information_log/percentage_used"))
             .chain(number("/scsi_percentage_used_endurance_indicator"));
-        let errors = counts(ERROR_IDS)
+        let errors = counts(&ERRORS)
             .chain(number("/nvme_smart_health_information_log/media_errors"))
             .chain(number("/scsi_grown_defect_list"));
         Some(Self {
             is_failing: !json["smart_status"]["passed"].as_bool()?,
             worn_percent: wear.max().unwrap_or(0),
-            unreadable_sectors: counts(UNREADABLE_IDS).max().unwrap_or(0),
+            unreadable_sectors: counts(&UNREADABLE).max().filter(|it| *it > 1).unwrap_or(0),
             errors: errors.fold(0, u64::saturating_add),
         })
     }
@@ -92,6 +101,10 @@ mod tests {
             (nvme(112, 0), "is 112 % worn out"),
             (nvme(95, 3), "has new errors, 3 in all"),
             (sata(177, "Wear_Leveling_Count", 8, 2900), "is 92 % worn out"),
+            (sata(230, "Media_Wearout_Indicator", 2, 0), ""),
+            (sata(169, "Remaining_Lifetime_Perc", 0, 0), "is 100 % worn out"),
+            (sata(198, "Host_Reads_GiB", 100, 900), ""),
+            (sata(197, "Current_Pending_ECC_Cnt", 100, 1), ""),
             (sata(231, "Temperature_Celsius", 8, 0), ""),
             (sata(233, "Media_Wearout_Indicator", 0, 41_000), ""),
             (
