@@ -95,7 +95,7 @@ impl Report {
         context.print_note("collecting the logs of the hosts");
         let calls = hosts.iter().map(|host| {
             let request = GetHostReportRequest { id: host.id.clone() };
-            context.call("get its logs", request)
+            context.client.call_slow("get its logs", request)
         });
         let answers: Vec<_> = futures::stream::iter(calls).buffered(HOSTS_AT_ONCE).collect().await;
         for (Host { name: host, .. }, answer) in hosts.iter().zip(answers) {
@@ -129,7 +129,12 @@ impl Report {
         for vm in worst.into_iter().take(MAX_EXPLAINED_VMS) {
             let request = ExplainVmRequest { id: vm.id.clone() };
             let explained = context.call("explain a VM", request).await;
+            // Without a quorum, each of the others would wait as long, and fail too.
+            let is_hopeless = matches!(explained, Err(Failure::NoServerAvailable { .. }));
             self.add_json(&format!("explain/{}.json", vm.id), explained.map(|it| to_node(&it)));
+            if is_hopeless {
+                break;
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Removes secrets: the values of fields and of kernel parameters whose names suggest one, the paths and logins of URLs,
+//! Removes secrets: the values of fields whose names suggest one, most kernel parameters, the paths and logins of URLs,
 //! and what users tell cloud-init or run in guests, which often contains passwords.
 
 use plasmavmc_identity::{REDACTED_TEXT, is_secret_name, redact_text};
@@ -13,6 +13,7 @@ pub fn redact_secrets(node: &Node) -> Node {
                 Node::String(text) if is_secret(name.as_str().unwrap_or_default()) && !text.is_empty() => {
                     (name.clone(), REDACTED_TEXT.into())
                 }
+                Node::String(text) if name.as_str() == Some("cmdline") => (name.clone(), redact_cmdline(text).into()),
                 _ => (name.clone(), redact_secrets(value)),
             };
             Node::Mapping(fields.iter().map(field).collect())
@@ -21,6 +22,16 @@ pub fn redact_secrets(node: &Node) -> Node {
         Node::String(text) => redact_text(text).into(),
         other => other.clone(),
     }
+}
+
+/// Any other word may be a password, as in `netroot=iscsi:user:secret@host`.
+fn redact_cmdline(cmdline: &str) -> String {
+    const HARMLESS: [&str; 6] = ["console", "init", "panic", "quiet", "ro", "rw"];
+    let word = |word: &str| match HARMLESS.contains(&word.split('=').next().unwrap_or_default()) {
+        true => word.to_owned(),
+        false => REDACTED_TEXT.to_owned(),
+    };
+    Vec::from_iter(cmdline.split_whitespace().map(word)).join(" ")
 }
 
 #[cfg(test)]
@@ -32,7 +43,8 @@ mod tests {
 
     #[test]
     fn secrets_are_removed_and_the_rest_stays() {
-        let cmdline = "console=ttyS0 rootPassword=hunter2 url=http://u:p@h/x api_token=abc quiet".to_owned();
+        let cmdline =
+            "console=ttyS0 rootPassword=hunter2 url=http://u:p@h/x netroot=iscsi:u:abc@h quiet cc: abc".to_owned();
         let direct_boot = DirectBoot {
             kernel: "/k".to_owned(),
             cmdline,

@@ -96,8 +96,11 @@ async fn smart() -> io::Result<String> {
             "--attributes",
             &path,
         ];
-        let output = program::run("smartctl", &arguments, TIMEOUT).await?;
-        Ok(format!("{path}\n{}\n", String::from_utf8_lossy(&output.stdout)))
+        match program::run("smartctl", &arguments, TIMEOUT).await {
+            Ok(output) => Ok(format!("{path}\n{}\n", String::from_utf8_lossy(&output.stdout))),
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Ok(format!("{path}\n{error}\n")),
+            Err(error) => Err(error),
+        }
     };
     let drives = drives::list_drives().await?;
     join_all(drives.into_iter().map(|drive| read(drive.path)))
