@@ -233,18 +233,20 @@ fn create_vm(checkout: &Checkout, cli: &Cli) -> Result<()> {
     cli.0.call(&arguments).map(drop)
 }
 
-/// Waits until the guest answers, and would survive the loss of its host.
+/// Waits until the guest has booted, and would survive the loss of its host.
 fn await_guest(cli: &Cli, interrupt: &Interrupt) -> Result<Vm> {
     await_vm(cli, interrupt, |vm| vm.leased && vm.copies_in_sync >= 2)
 }
 
 fn await_vm(cli: &Cli, interrupt: &Interrupt, is_wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
-    interrupt.await_condition("the guest to answer", BOOT_TIMEOUT, || {
+    interrupt.await_condition("the guest to boot", BOOT_TIMEOUT, || {
         let vm = cli.vm(VM)?;
         ensure!(
             vm.state == "running" && vm.agent == "responding" && is_wanted(&vm),
             "{vm:?}"
         );
+        // Its agent answers before the driver of its disk is loaded.
+        cli.run_in_guest(VM, "ls /run/booted")?;
         Ok(vm)
     })
 }
