@@ -2,17 +2,15 @@
 
 use std::io;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_proto::node::{SwitchPowerRequest, SwitchPowerResponse};
 use plasmavmc_types::{OperationId, OperationState};
-use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::LocalNode;
+use crate::program;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The operation cannot end if the quorum is already lost.
@@ -33,7 +31,7 @@ pub async fn switch(local: &LocalNode, request: SwitchPowerRequest) -> Result<Sw
     let Ok(operation) = request.power_off_after.parse::<OperationId>() else {
         run(&program, "reboot")
             .await
-            .map_err(|error| Status::failed_precondition(format!("{} reboot failed: {error}", program.display())))?;
+            .map_err(|error| Status::failed_precondition(format!("the reboot has failed: {error}")))?;
         return Ok(SwitchPowerResponse { boot_id });
     };
     let backend = local.backend.clone();
@@ -53,18 +51,6 @@ pub async fn switch(local: &LocalNode, request: SwitchPowerRequest) -> Result<Sw
     Ok(SwitchPowerResponse { boot_id })
 }
 
-async fn run(program: &Path, verb: &str) -> io::Result<()> {
-    let child = Command::new(program)
-        .arg(verb)
-        .stdin(Stdio::null())
-        .stderr(Stdio::piped())
-        .launch()
-        .await?;
-    let output = timeout(COMMAND_TIMEOUT, child.wait_with_output()).await??;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    output
-        .status
-        .success()
-        .then_some(())
-        .ok_or_else(|| io::Error::other(format!("{}: {}", output.status, stderr.trim())))
+async fn run(command: &Path, verb: &str) -> io::Result<String> {
+    program::output(&command.to_string_lossy(), &[verb], COMMAND_TIMEOUT).await
 }

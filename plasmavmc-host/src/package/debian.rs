@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use tokio::process::Command;
-use tokio::time::timeout;
 
 use super::PackageError;
 
@@ -55,13 +54,7 @@ async fn run_command(what: &'static str, command: &mut Command) -> Result<String
 
 async fn run_with_timeout(what: &'static str, command: &mut Command, limit: Duration) -> Result<String, PackageError> {
     let failed = |said| PackageError::Program { what, said };
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let ended = async { command.kill_on_drop(true).launch().await?.wait_with_output().await };
-    let output = timeout(limit, ended).await;
-    let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let output = crate::program::run_command(command, limit).await;
     let output = output.map_err(|error| failed(error.to_string()))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
