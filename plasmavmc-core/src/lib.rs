@@ -13,7 +13,7 @@
 //!   session       the heartbeats and the lease of a host
 //!
 //!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access,
-//!   certificate, operations, ports
+//!   certificate, operations, ports, drives
 //!                 the rules of each feature
 //!   health, events, alerts, explain, audit
 //!                 what users are told
@@ -36,6 +36,7 @@ mod certificate_record;
 pub mod devices;
 pub mod disk_space;
 pub mod disks;
+pub mod drives;
 pub mod environments;
 pub mod events;
 pub mod explain;

@@ -35,7 +35,8 @@ use super::probe;
 use super::probe::SharedPoolProbes;
 use super::referenced_files::ReferencedFiles;
 use super::vms::HostUsage;
-use crate::drives::{DriveProblem, DriveWatcher};
+use crate::drives::DriveWatcher;
+use plasmavmc_core::drives::DriveProblem;
 
 const KIB_PER_MIB: u64 = 1024;
 /// Texts in a heartbeat are truncated to this length.
@@ -123,7 +124,7 @@ impl InventoryCollector {
     ) -> Self {
         let (ports, port_prober) = ports::start(host, provisioner.cache.clone(), &provisioner.config, stop.clone());
         let (problems, drives) = watch::channel(Vec::new());
-        let watcher = DriveWatcher::new(provisioner.pools().clone(), &provisioner.config.state_dir);
+        let watcher = DriveWatcher::new(provisioner.pools().clone());
         Self {
             drives,
             _drive_watcher: AbortOnDropHandle::new(plasmavmc_store::task::spawn(watcher.run(problems))),
