@@ -479,6 +479,15 @@ impl HostService for Api {
         power::submit(&*self.member()?, &call, options).await
     }
 
+    async fn run_drill(&self, request: Request<api::RunDrillRequest>) -> RpcResult<api::Operation> {
+        let call = WorkflowCall::new(self, "RunDrill", request, |it| (&mut it.request_id, &mut it.wait))?;
+        crate::drill::submit(&*self.member()?, &call).await
+    }
+
+    async fn get_last_drill(&self, request: Request<api::GetLastDrillRequest>) -> RpcResult<api::Operation> {
+        to_rpc_result(crate::drill::last(&self.backend(&request)?).await)
+    }
+
     async fn activate_host(&self, request: Request<ActivateHostRequest>) -> RpcResult<api::Host> {
         let (backend, id) = (self.backend(&request)?, request.into_inner().id);
         to_rpc_result(set_mode(&backend, &id, HostMode::Active, 0).await)

@@ -16,6 +16,7 @@
 //!   access      users, passwords, browser logins, and a new key of the cluster
 //!   snapshots, backups, transfer    begin operations on disks;  local: what only this host can answer
 //!   workflows   operations of several items: clones, several VMs in turn, patches, upgrades
+//!   drill, power    begin the workflows with these names
 //!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
 //!   health      the problems of the cluster, with their history
@@ -38,6 +39,7 @@ pub mod certificate;
 pub mod connect;
 pub mod console;
 mod devices;
+mod drill;
 pub mod environments;
 pub mod error;
 mod events;

@@ -143,10 +143,9 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
         if operation.value.vm().is_none() && !backend.scope.can_list_operation(view, &operation.value) {
             return Err(Rejection::needs_all_vm_access("cancel other users' operations").into());
         }
-        let needs_admin = operation
-            .value
-            .workflow()
-            .is_some_and(|it| it.kind.affects_hosts() || it.kind.is_between_sites());
+        let needs_admin = operation.value.workflow().is_some_and(|it| {
+            it.kind.affects_hosts() || it.kind.is_between_sites() || it.kind == plasmavmc_types::WorkflowKind::Drill
+        });
         if needs_admin && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
             return Err(Rejection::needs_admin("cancel an operation on hosts, or between clusters".to_owned()).into());
         }

@@ -284,7 +284,15 @@ pub fn work_item_to_api(item: &WorkItem) -> api::OperationItem {
         }
         _ => None,
     };
+    let findings = match &item.action {
+        WorkAction::Drill(step) => &step.findings[..],
+        _ => &[],
+    };
     api::OperationItem {
+        findings: findings
+            .iter()
+            .map(plasmavmc_proto::convert::drill::finding_to_api)
+            .collect(),
         subject: item.subject.clone(),
         action: item.action.verb().to_owned(),
         state: state.into(),

@@ -20,7 +20,7 @@ use crate::failure::Failure;
 use crate::private_file::PrivateFile;
 use crate::show::{format_timestamp, members_table, millis, status_text, timings_table};
 use crate::vms::{confirm, key_comment, keys_from_arg};
-use crate::{migration, power, show, upgrade};
+use crate::{drill, migration, power, show, upgrade};
 
 /// How long a server may take for the next part of a backup.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,6 +53,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         ClusterCommand::Status => print_status(context, &fetch_status(context).await?),
         ClusterCommand::Members => context.print_table(&fetch_status(context).await?.members, members_table),
         ClusterCommand::Balance { apply, per_hour } => migration::balance(context, apply, per_hour).await,
+        ClusterCommand::Drill(args) => drill::run(context, args).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::Reboot { force, options } => power::reboot_cluster(context, force, options).await,
         ClusterCommand::Shutdown(options) => power::shut_down_cluster(context, options).await,

@@ -24,6 +24,7 @@ mod context;
 mod convert;
 mod devices;
 mod doctor;
+mod drill;
 mod environments;
 mod events;
 mod failure;

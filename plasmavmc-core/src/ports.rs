@@ -106,7 +106,7 @@ pub fn problems(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> BySubject
     found
 }
 
-fn blocked_problem(view: &ClusterView, port: HostPort, reporters: &[String]) -> Option<Problem> {
+pub fn blocked_problem(view: &ClusterView, port: HostPort, reporters: &[String]) -> Option<Problem> {
     let (ip, cluster_port) = view
         .host_record(port.host)?
         .cluster_address()?

@@ -72,12 +72,8 @@ fn referenced_files(spec: &VmSpec) -> Vec<(String, &Path)> {
         _ => None,
     });
     let mut files: Vec<_> = files.collect();
-    if let Some(boot) = &spec.direct_boot {
-        files.push(("direct_boot.kernel".to_owned(), boot.kernel.as_path()));
-        if let Some(initrd) = &boot.initrd {
-            files.push(("direct_boot.initrd".to_owned(), initrd.as_path()));
-        }
-    }
+    let boot = spec.direct_boot.iter().flat_map(|boot| boot.host_files());
+    files.extend(boot.map(|(field, path)| (field.to_owned(), path)));
     files
 }
 

@@ -28,6 +28,8 @@ pub const CONSOLE_LOG: &str = "console.log";
 pub const QEMU_LOG: &str = "qemu.log";
 /// The disk from which cloud-init sets up the guest.
 pub const SEED_ISO: &str = "seed.iso";
+/// The built-in kernel, if the VM boots it.
+pub const KERNEL: &str = "kernel";
 pub const LOCK: &str = "lock";
 pub const START_RECORD: &str = "machine.json";
 pub const FROZEN_MARKER: &str = "frozen";

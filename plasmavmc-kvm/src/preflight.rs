@@ -92,16 +92,8 @@ fn check_bridges(spec: &VmSpec, class_net: &Path) -> Vec<PreflightError> {
 }
 
 async fn check_boot_files(spec: &VmSpec, host: &QemuCapabilities) -> Vec<PreflightError> {
-    let mut files: Vec<(&str, &Path)> = Vec::new();
+    let mut files = Vec::from_iter(spec.direct_boot.iter().flat_map(|boot| boot.host_files()));
     let mut refusals = Vec::new();
-    if let Some(boot) = &spec.direct_boot {
-        files.push(("direct_boot.kernel", &boot.kernel));
-        files.extend(
-            boot.initrd
-                .as_ref()
-                .map(|initrd| ("direct_boot.initrd", initrd.as_path())),
-        );
-    }
     if let Firmware::Uefi { secure_boot } = spec.firmware {
         match host.uefi.for_boot_mode(secure_boot) {
             Some(firmware) => files.push(("firmware", &firmware.code)),

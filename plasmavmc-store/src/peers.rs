@@ -7,10 +7,11 @@ use std::time::Duration;
 use chainfire::transport;
 use chainfire::transport::ConnectOptions;
 use plasmavmc_core::view::{ClusterView, HostView};
+use plasmavmc_proto::node::MeasureLinkRequest;
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_types::{Address, HostId, HostName};
 use rustls::ClientConfig;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
@@ -119,6 +120,20 @@ pub async fn await_response<T>(
             call_timeout.as_secs()
         ))),
     }
+}
+
+/// How many bytes per second reach another server. The fastest probe counts, because the guests use the link, too.
+pub async fn measure_speed(mut server: NodeRpcClient) -> Result<Response<u64>, Status> {
+    const PROBE_BYTES: usize = 1 << 20;
+    const MAX_PROBES: usize = 16;
+    const MAX_TIME: Duration = Duration::from_secs(1);
+    let (began, mut fastest) = (Instant::now(), Duration::MAX);
+    for _ in (0..MAX_PROBES).take_while(|_| began.elapsed() < MAX_TIME) {
+        let (padding, sent) = (vec![0; PROBE_BYTES], Instant::now());
+        server.measure_link(MeasureLinkRequest { padding }).await?;
+        fastest = fastest.min(sent.elapsed());
+    }
+    Ok(Response::new((PROBE_BYTES as f64 / fastest.as_secs_f64()) as u64))
 }
 
 /// Why a call has failed, for users. Names the address if the server there did not answer.

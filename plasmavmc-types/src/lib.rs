@@ -68,10 +68,10 @@ pub use migration::{Migration, MigrationReceiver, MigrationSide};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use networks::{Lan, Network, NetworkAddress, NetworkKind, PrivateNetwork, StandIn, is_unmanaged_bridge};
 pub use operations::{
-    Decision, DiskTask, GuestPatch, HostBoot, HostPower, HostUpgrade, Operation, OperationError, OperationKind,
-    OperationState, OperationStep, PatchPhase, PatchProgress, Progress, ReadinessProbe, RebootPolicy, RepositoryTask,
-    Requester, SettingsRestore, SiteAction, Task, UpgradePhase, UpgradeProgress, VmArrival, WorkAction, WorkItem,
-    Workflow, WorkflowKind,
+    Decision, DiskTask, DrillCheck, DrillStep, Finding, GuestPatch, HostBoot, HostPower, HostUpgrade, Operation,
+    OperationError, OperationKind, OperationState, OperationStep, PatchPhase, PatchProgress, Plug, PowerCut, Progress,
+    ReadinessProbe, RebootPolicy, RepositoryTask, Requester, SettingsRestore, SiteAction, Task, UpgradePhase,
+    UpgradeProgress, Verdict, VmArrival, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 pub use ownership::{Author, Claim, Inventory, Owner, SiteTransfer, TransferState};
 pub use pools::PoolCapabilities;

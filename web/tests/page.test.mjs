@@ -471,6 +471,27 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
   await audit(page);
 });
 
+step('a drill shows its findings and can be cancelled, and a host gives its log', async () => {
+  await page.opensView('Hosts');
+  await page.begins('Run a drill…');
+  await audit(page);
+  await page.presses('Start');
+  await page.locator('dialog').getByText('h1: pool default').waitFor();
+  await page.locator('dialog').getByText('Switch on VT-x or AMD-V').first().waitFor();
+  await audit(page);
+  await page.locator('dialog').getByRole('button', { name: 'Cancel task' }).click();
+  await page.confirms('Close');
+  await untilIdle();
+  await page.opens('h3');
+  const download = page.waitForEvent('download');
+  await page.picks('More actions', 'Download log');
+  assert.match(readFileSync(await (await download).path(), 'utf8'), /INFO/);
+  await page.picks('More actions', 'Drill: pull the plug…');
+  await page.locator('dialog').getByText('restarts within seconds').waitFor();
+  await audit(page);
+  await page.confirms('Cancel');
+});
+
 step('a host is drained, and dies under the page, which goes on elsewhere and shows the VM move', async () => {
   await page.opens('h3');
   await page.row('web').getByText('restarts within seconds').waitFor();

@@ -70,6 +70,7 @@ pub struct VmCreation<'a> {
     vm: VmId,
     operation: OperationId,
     conflicts: u32,
+    is_temporary: bool,
     /// Keeps other creations on this server from choosing the same number.
     reserved_number: Option<VmidReservation>,
 }
@@ -82,8 +83,15 @@ impl<'a> VmCreation<'a> {
             vm,
             operation,
             conflicts: 0,
+            is_temporary: false,
             reserved_number: None,
         }
+    }
+
+    /// See [`VmRecordFields::temporary`].
+    pub fn temporary(self) -> Self {
+        let is_temporary = true;
+        Self { is_temporary, ..self }
     }
 
     /// Checks a request, and returns the transaction that creates the VM and its operation.
@@ -131,6 +139,7 @@ impl<'a> VmCreation<'a> {
         let record = VmRecord::from_fields(VmRecordFields {
             power,
             created_at_ms: now_ms,
+            temporary: self.is_temporary,
             ..VmRecordFields::new(self.vm, number, spec)
         })?;
         Ok(write

@@ -158,6 +158,7 @@ impl<'a> ItemContext<'a> {
             }
             WorkAction::Upgrade(host) => self.run_interruptible(upgrade::run(self, host.clone())).await,
             WorkAction::Site(target, action) => task::boxed(super::site::run(self, target, action)).await,
+            WorkAction::Drill(step) => task::boxed(super::drill::run(self, step)).await,
             WorkAction::HostPower(host) => super::power::switch_host(self, host.clone()).await,
             WorkAction::ShutDownCluster {
                 hosts,

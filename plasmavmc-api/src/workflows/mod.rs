@@ -4,6 +4,7 @@
 //! Must never: do anything twice when an item is repeated after a crash.
 
 mod disks;
+mod drill;
 mod guests;
 mod item;
 mod patch;

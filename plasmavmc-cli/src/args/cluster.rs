@@ -335,6 +335,15 @@ pub enum ClusterCommand {
         after_help = "Examples:\n  plasmavmc cluster upgrade\n  plasmavmc cluster upgrade --to 0.2.0 --host h3\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --drain --yes"
     )]
     Upgrade(UpgradeArgs),
+    /// Test the cluster on this hardware: disks, links, replicas, migration, a crash, a backup
+    ///
+    /// The drill takes a few minutes. It uses small VMs of its own, touches no others, and removes
+    /// everything. Each line of the result has a figure and a verdict, and a remedy if it is bad.
+    /// The command fails if a check has failed.
+    #[command(
+        after_help = "Examples:\n  plasmavmc cluster drill\n  plasmavmc cluster drill --pull-the-plug h2\n  plasmavmc cluster drill --last"
+    )]
+    Drill(DrillArgs),
     /// Reboot all hosts, one at a time, for example for a new kernel
     ///
     /// Each host is rebooted as with `plasmavmc host reboot`. The next one follows once the VMs are
@@ -422,6 +431,27 @@ pub struct ShutdownArgs {
     /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
     #[arg(short, long)]
     pub yes: bool,
+    #[command(flatten)]
+    pub wait: super::WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DrillArgs {
+    /// Test a real failover instead: you cut the power of this host when the drill tells you
+    #[arg(long, value_name = "HOST")]
+    pub pull_the_plug: Option<String>,
+    /// Migrate the VMs that run on that host first. Otherwise they crash with it
+    #[arg(long, requires = "pull_the_plug")]
+    pub move_vms: bool,
+    /// How long to wait for the plug to be pulled, and again for the host to come back
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration, requires = "pull_the_plug")]
+    pub patience: Duration,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Show the result of the last drill, or follow it if it still runs
+    #[arg(long, conflicts_with = "pull_the_plug")]
+    pub last: bool,
     #[command(flatten)]
     pub wait: super::WaitArgs,
 }

@@ -39,8 +39,8 @@ pub use backups::{
 };
 pub use certificate::{AcmeArgs, CertificateCommand};
 pub use cluster::{
-    AddPool, ClusterCommand, HostCommand, HostPowerArgs, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs,
-    ShutdownArgs, ShutdownVmPolicy, SshKeysArgs, TimingsArgs, UpgradeArgs,
+    AddPool, ClusterCommand, DrillArgs, HostCommand, HostPowerArgs, JoinTokenArgs, NetworkCommand, PoolCommand,
+    RemoveHostArgs, ShutdownArgs, ShutdownVmPolicy, SshKeysArgs, TimingsArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};
 pub use devices::{DEVICE_EXAMPLES, DeviceCommand};

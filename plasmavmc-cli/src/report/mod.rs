@@ -13,14 +13,15 @@ use futures::StreamExt;
 use plasmavmc_identity::redact_text;
 use plasmavmc_json::{ApiMessage, Node, to_node};
 use plasmavmc_proto::api::{
-    ClusterStatusRequest, ExplainVmRequest, GetHostReportRequest, Host, ListHostsRequest, ListVmsRequest,
+    ClusterStatusRequest, ExplainVmRequest, GetHostReportRequest, GetLastDrillRequest, Host, ListHostsRequest,
+    ListVmsRequest,
 };
 use redact::redact_secrets;
 
 use crate::args::{EventsArgs, ReportArgs};
 use crate::context::Context;
-use crate::failure::Failure;
-use crate::show::{event_line, format_timestamp, print};
+use crate::failure::{ExitKind, Failure};
+use crate::show::{drill_text, event_line, format_timestamp, operation_text, print};
 use crate::{events, operations, vms};
 
 /// In a large cluster, only the VMs in the worst state are explained.
@@ -81,6 +82,20 @@ impl Report {
         self.add_vms(context).await;
         let operations = operations::fetch_all(context, "", true, MAX_OPERATIONS).await;
         self.add_list("operations.json", operations);
+        match client.call("get the last drill", GetLastDrillRequest {}).await {
+            Err(failure) if failure.exit_kind() == ExitKind::NotFound => {
+                self.add_file("drill.txt", "no drill was run\n")
+            }
+            Err(failure) => self.missing.push(format!("drill.txt: {failure}")),
+            Ok(drill) => {
+                let text = format!(
+                    "{}\n\n{}\n",
+                    operation_text(&drill, context.screen.now_ms),
+                    drill_text(&drill, false)
+                );
+                self.add_file("drill.txt", &redact_text(&text));
+            }
+        }
         self.add_events(context).await;
         for server in client.servers() {
             let name = format!("metrics-{}.txt", server.address().replace([':', '/', '[', ']'], "_"));

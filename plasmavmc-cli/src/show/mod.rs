@@ -8,6 +8,7 @@ mod age;
 mod backups;
 mod cluster;
 mod detail;
+mod drill;
 mod event;
 mod guests;
 mod host;
@@ -36,6 +37,7 @@ pub use backups::{
     targets_table,
 };
 pub use cluster::{host_loss_table, members_table, status_text, timings_table};
+pub use drill::drill_text;
 pub use event::event_line;
 pub use guests::{agent_is_ok, channel_text, health_text, info_text};
 pub use host::{devices_text, host_text, hosts_table, moves_table, networks_table, pools_table};

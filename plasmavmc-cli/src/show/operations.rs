@@ -52,6 +52,9 @@ fn step_line(step: &OperationStep, created_at_ms: u64) -> String {
 }
 
 pub fn item_line(item: &OperationItem) -> String {
+    if !item.findings.is_empty() {
+        return Vec::from_iter(item.findings.iter().map(super::drill::finding_line)).join("\n");
+    }
     let text = match (&item.error, item.state()) {
         (Some(error), _) => &error.message,
         _ if !item.result.is_empty() => &item.result,
@@ -104,7 +107,8 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
         .add_line("host", &operation.host)
         .add_line("requested by", &operation.requested_by);
     detail.add_line("created", timestamp_with_age(now_ms, operation.created_at_ms));
-    detail.lines("items", operation.items.iter().map(item_line));
+    let items = Vec::from_iter(operation.items.iter().map(item_line));
+    detail.lines("items", items.iter().flat_map(|item| item.lines()).map(str::to_owned));
     let steps = operation.steps.iter();
     detail.lines("steps", steps.map(|step| step_line(step, operation.created_at_ms)));
     detail

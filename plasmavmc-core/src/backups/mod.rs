@@ -28,6 +28,8 @@ use crate::vms::lifecycle::{Rejection, rejection};
 
 /// The same for a VM from which people copy files. It is deleted after a day.
 pub const OPENED_BACKUP_LABEL: &str = "backup-open";
+/// The label of a VM that belongs to a drill.
+pub const DRILL_LABEL: &str = "plasmavmc-drill";
 const DAY_MS: u64 = 24 * 3_600_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// The number of weeks that the weekly check takes to read all data.
@@ -42,9 +44,29 @@ fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
     record.was_made_temporary() && !spec.deletion_protection && spec.labels.keys().any(|key| key.as_str() == label)
 }
 
-/// Whether a VM exists only to test or open a backup.
+/// Whether a VM exists only to test or open a backup, or for a drill.
 pub fn is_temporary_vm(record: &VmRecord) -> bool {
-    has_temporary_label(record, RESTORE_TEST_LABEL) || has_temporary_label(record, OPENED_BACKUP_LABEL)
+    let labels = [RESTORE_TEST_LABEL, OPENED_BACKUP_LABEL, DRILL_LABEL];
+    labels.iter().any(|label| has_temporary_label(record, label))
+}
+
+pub fn is_drill_vm(record: &VmRecord) -> bool {
+    has_temporary_label(record, DRILL_LABEL)
+}
+
+/// The last item of a rehearsal or a drill waits for the removal of its VMs.
+fn is_needed_by_workflow(view: &ClusterView, vm: VmId) -> bool {
+    use plasmavmc_types::{OperationState, WorkflowKind};
+    view.unfinished_operations()
+        .filter_map(|it| it.workflow())
+        .any(|workflow| {
+            matches!(workflow.kind, WorkflowKind::Rehearsal | WorkflowKind::Drill)
+                && workflow
+                    .items
+                    .last()
+                    .is_some_and(|it| it.state == OperationState::Pending)
+                && workflow.items.iter().any(|item| item.action.vm() == Some(vm))
+        })
 }
 
 /// Whether a VM has data of its own.
@@ -69,8 +91,9 @@ fn is_temporary_vm_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -
     let job = OperationId::from_uuid(record.id().as_uuid());
     let has_ended = view.operations.get(&job).is_none_or(|job| job.value.is_finished());
     let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
+    let is_for_a_test = has_temporary_label(record, RESTORE_TEST_LABEL) || is_drill_vm(record);
     !record.is_deleted()
-        && (has_ended && has_temporary_label(record, RESTORE_TEST_LABEL) && !rehearsal::needs_vm(view, record.id())
+        && (has_ended && is_for_a_test && !is_needed_by_workflow(view, record.id())
             || is_old && has_temporary_label(record, OPENED_BACKUP_LABEL))
 }
 

@@ -35,19 +35,18 @@ pub fn guest_name(record: &VmRecord) -> VmName {
         .unwrap_or_else(|| record.spec().name.clone())
 }
 
-fn open_rehearsals(view: &ClusterView) -> impl Iterator<Item = (OperationId, &Workflow)> {
+fn open_rehearsals(view: &ClusterView) -> impl Iterator<Item = OperationId> {
     view.unfinished_operations().filter_map(|operation| {
-        let workflow = operation.workflow()?;
-        let item = workflow.items.last().filter(|it| it.state == OperationState::Pending)?;
+        let item = operation
+            .workflow()?
+            .items
+            .last()
+            .filter(|it| it.state == OperationState::Pending)?;
         match item.action {
-            WorkAction::Site(_, SiteAction::EndRehearsal { rehearsal, .. }) => Some((rehearsal, workflow)),
+            WorkAction::Site(_, SiteAction::EndRehearsal { rehearsal, .. }) => Some(rehearsal),
             _ => None,
         }
     })
-}
-
-pub(super) fn needs_vm(view: &ClusterView, vm: VmId) -> bool {
-    open_rehearsals(view).any(|(_, workflow)| workflow.items.iter().any(|item| item.action.vm() == Some(vm)))
 }
 
 pub fn stand_ins(view: &ClusterView) -> impl Iterator<Item = (&ShortName, &PrivateNetwork, &StandIn)> {
@@ -113,7 +112,7 @@ pub(super) fn connect(
 pub fn remove_network(view: &ClusterView, host: HostId) -> Option<Transaction> {
     let (name, ..) = stand_ins(view).find(|(name, _, it)| {
         is_first_online_host(view, host)
-            && open_rehearsals(view).all(|(open, _)| open != it.rehearsal)
+            && open_rehearsals(view).all(|open| open != it.rehearsal)
             && !view.vm_records().any(|record| uses_network(record.spec(), name))
     })?;
     Some(Transaction::new().delete_if_unchanged(Key::Network(name.clone()), view.networks.get(name)))

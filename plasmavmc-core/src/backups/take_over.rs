@@ -276,12 +276,10 @@ pub fn file_notes(spec: &VmSpec) -> impl Iterator<Item = String> {
         DiskLocation::File { path } => Some(path),
         DiskLocation::Volume { .. } => None,
     });
-    let boots = spec
-        .direct_boot
-        .iter()
-        .flat_map(|it| it.initrd.iter().chain([&it.kernel]));
+    let boots = spec.direct_boot.iter().flat_map(|it| it.host_files());
     files
-        .chain(boots)
+        .map(|path| path.as_path())
+        .chain(boots.map(|(_, path)| path))
         .map(|path| format!("it starts only on a host that has the file {}", path.display()))
 }
 

@@ -70,6 +70,11 @@ pub fn problems(
             Some(_) if problem.cause != Cause::Failed => Problem::new(Kind::Planned, Cause::Maintenance, text),
             _ => Problem { text, ..problem },
         };
+        // The drill tells that to the person who runs it.
+        let problem = match view.vm_record(vm).is_some_and(crate::backups::is_drill_vm) {
+            true => problem.after(crate::problem::PLANNED_DELAY_MS),
+            false => problem,
+        };
         found.insert(key, problem.about(Subject::Vm(vm), goal));
     };
     let down = power::problems(view, heartbeat_ages, now_ms);

@@ -10,6 +10,7 @@
 
 pub mod action;
 pub mod cancel;
+pub mod drill;
 pub mod environments;
 pub mod patch;
 pub mod plans;
@@ -99,7 +100,8 @@ pub fn admit_operation(
         Task::Workflow(new) => (workflow::conflict_precondition(view, new), host),
         _ => (Transaction::new(), host),
     };
-    let runner = view.runner(host);
+    let may_run = !matches!(&task, Task::Workflow(workflow) if !drill::may_run_on(workflow, host));
+    let runner = view.runner(host).filter(|_| may_run);
     // Any host can take over a workflow without a runner.
     if runner.is_none() && !matches!(task, Task::Workflow(_)) {
         let message = format!(
@@ -146,8 +148,9 @@ pub fn takeover_action(view: &ClusterView, operation: &Operation, host: HostId) 
     match &operation.task {
         _ if operation.is_finished() => None,
         Task::Lifecycle { .. } => None,
-        Task::Workflow(_) => {
-            let is_free = owner.is_none() && view.open_session_epoch(host).is_some();
+        Task::Workflow(workflow) => {
+            let is_free =
+                owner.is_none() && drill::may_run_on(workflow, host) && view.open_session_epoch(host).is_some();
             (is_free || owner == Some(host)).then_some(TakeoverAction::Run)
         }
         _ if owner != Some(host) => None,

@@ -120,11 +120,13 @@ fn conflicts(one: &Workflow, other: &Workflow) -> bool {
     let is_exclusive = match one.kind {
         // A UPS cannot wait for an upgrade.
         WorkflowKind::Balance | WorkflowKind::ClusterShutdown => one.kind == other.kind,
+        // It may ask for the plug of a host while another one is down.
+        WorkflowKind::Drill => other.kind == WorkflowKind::Drill || other.kind.affects_hosts(),
         // They need the same memory, subnets and MAC addresses.
         WorkflowKind::TakeOver | WorkflowKind::Rehearsal => {
             matches!(other.kind, WorkflowKind::TakeOver | WorkflowKind::Rehearsal)
         }
-        kind => kind.affects_hosts() && other.kind.affects_hosts(),
+        kind => kind.affects_hosts() && (other.kind.affects_hosts() || other.kind == WorkflowKind::Drill),
     };
     is_exclusive || !locked(one).is_disjoint(&locked(other))
 }
@@ -141,7 +143,8 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
         .workflow()
         .map_or((&[][..], 1), |it| (&it.items, it.parallel.max(1)));
     if items.iter().all(|item| item.state == OperationState::Done) {
-        return WorkflowDecision::End(Ok(String::new()));
+        let outcome = operation.workflow().and_then(super::drill::outcome);
+        return WorkflowDecision::End(outcome.unwrap_or(Ok(String::new())));
     }
     let passes_over = operation.workflow().is_some_and(stops_several_vms);
     let has_several_arrivals = items.iter().filter(|item| is_arrival(item)).count() > 1;
@@ -234,6 +237,9 @@ pub fn passed_over_result(
             .any(|other| other.id == operation && has_failed(other))
     {
         return Some(Ok("skipped".to_owned()));
+    }
+    if super::drill::is_needless_migration(view, workflow, item) {
+        return Some(Ok("skipped: it no longer runs on that host".to_owned()));
     }
     // An action that has begun is followed to its end: a restart stops its VM, too.
     if !stops_several_vms(workflow) || view.operations.contains_key(&item.id) {
@@ -383,6 +389,7 @@ pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> 
         || matches!(
             workflow.kind,
             WorkflowKind::Balance
+                | WorkflowKind::Drill
                 | WorkflowKind::Patch
                 | WorkflowKind::Clone
                 | WorkflowKind::Lifecycle(OperationKind::Migrate)

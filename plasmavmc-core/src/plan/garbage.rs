@@ -4,7 +4,7 @@
 use plasmavmc_types::{DiskTask, Operation, Task};
 
 use super::{ControlActionKind, ControlPlanner};
-use crate::operations::workflow;
+use crate::operations::{drill, workflow};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::Stored;
@@ -52,7 +52,8 @@ impl ControlPlanner<'_> {
     }
 
     fn old_operations(&self) -> Vec<GcCandidate> {
-        let needed = workflow::child_operations(self.view);
+        let mut needed = workflow::child_operations(self.view);
+        needed.extend(drill::kept(self.view).map(|operation| operation.id));
         let operations = self
             .view
             .operations

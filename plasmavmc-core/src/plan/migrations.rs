@@ -74,12 +74,14 @@ impl ControlPlanner<'_> {
         ))
     }
 
-    /// Spreads the moves evenly over the hour, and waits while anything else migrates.
+    /// Spreads the moves evenly over the hour, and waits while anything else migrates. A drill may have emptied a host.
     fn next_balance_action(&self, planner: &MigrationPlanner<'_>) -> Option<ControlAction> {
         let pause_ms = HOUR_MS / u64::from(self.view.settings().balance_per_hour?.get());
         let mut recent = self.view.operations.values().map(|it| &it.value);
         let is_recent = |it: &Operation| !it.is_finished() || self.now_ms.abs_diff(it.created_at_ms) < pause_ms;
-        if recent.any(|it| it.lifecycle_kind() == Some(OperationKind::Migrate) && is_recent(it)) {
+        if recent.any(|it| it.lifecycle_kind() == Some(OperationKind::Migrate) && is_recent(it))
+            || crate::operations::drill::is_open(self.view)
+        {
             return None;
         }
         let (planned, reason) = planner.best_balancing_move(&vms_in_backoff(self.view, self.now_ms))?;

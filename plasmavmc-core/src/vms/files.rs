@@ -54,7 +54,8 @@ fn required_files(spec: &VmSpec) -> impl Iterator<Item = RequiredFile<'_>> {
     let cdroms = cdroms.filter_map(|cdrom| Some((FileRole::Cdrom(cdrom.name.as_str()), cdrom.image.as_ref()?)));
     let boots = spec.direct_boot.iter().flat_map(|boot| {
         let initrd = boot.initrd.iter().map(|path| (FileRole::Initrd, path));
-        std::iter::once((FileRole::Kernel, &boot.kernel)).chain(initrd)
+        let kernel = (!boot.is_built_in()).then_some((FileRole::Kernel, &boot.kernel));
+        kernel.into_iter().chain(initrd)
     });
     let volumes_and_files = disks.chain(cdroms).map(|(role, location)| {
         let file_location = match (location, role) {

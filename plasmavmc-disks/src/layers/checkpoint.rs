@@ -12,8 +12,7 @@ use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers::cluster_bytes;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_proto::node::MeasureLinkRequest;
-use plasmavmc_store::peers::NodeRpcClient;
+use plasmavmc_store::peers;
 use plasmavmc_types::{HostId, OperationId, VmId};
 use tokio::time::Instant;
 
@@ -21,10 +20,6 @@ use super::{DiskManager, DisksError, layer_tag, layered_disks, new_seal_id};
 
 /// Over a slow link, a shorter sample may contain no completed write.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// A link is measured by sending this much, at most so often, and for about this long.
-const LINK_PROBE_BYTES: usize = 1 << 20;
-const LINK_PROBES: usize = 16;
-const LINK_PROBE_TIME: Duration = Duration::from_secs(1);
 const LINK_SPEED_MAX_AGE: Duration = Duration::from_secs(3600);
 
 /// The bytes per second that were last measured to each host. It is locked during a measurement.
@@ -105,7 +100,7 @@ impl DiskManager {
         for host in hosts {
             if !known.contains_key(&host) {
                 known.extend(
-                    self.measure_link(host)
+                    self.call_host(host, peers::measure_speed)
                         .await
                         .map(|speed| (host, (Instant::now(), speed))),
                 );
@@ -114,21 +109,6 @@ impl DiskManager {
             slowest = slowest.min(known.get(&host).map_or(0, |(_, speed)| *speed));
         }
         Some(slowest)
-    }
-
-    /// The fastest probe counts, because the guests use the link, too.
-    async fn measure_link(&self, host: HostId) -> Option<u64> {
-        let probe = |mut client: NodeRpcClient| async move {
-            let (began, mut fastest) = (Instant::now(), Duration::MAX);
-            for _ in (0..LINK_PROBES).take_while(|_| began.elapsed() < LINK_PROBE_TIME) {
-                let (padding, sent) = (vec![0; LINK_PROBE_BYTES], Instant::now());
-                client.measure_link(MeasureLinkRequest { padding }).await?;
-                fastest = fastest.min(sent.elapsed());
-            }
-            Ok(tonic::Response::new(fastest))
-        };
-        let fastest = self.call_host(host, probe).await.ok()?;
-        Some((LINK_PROBE_BYTES as f64 / fastest.as_secs_f64()) as u64)
     }
 
     /// A pool that does not respond is left out. The host reports it.

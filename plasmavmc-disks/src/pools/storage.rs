@@ -285,9 +285,10 @@ pub fn vm_locations(spec: &VmSpec, pools: &Pools) -> Vec<StorageLocation> {
         DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?, format!("pool {pool}"))),
         DiskLocation::File { path } => parent_location(path),
     });
-    let boot = spec.direct_boot.iter();
-    let boot = boot.flat_map(|boot| std::iter::once(&boot.kernel).chain(&boot.initrd));
-    let locations: BTreeMap<PathBuf, String> = images.chain(boot.filter_map(|path| parent_location(path))).collect();
+    let boot = spec.direct_boot.iter().flat_map(|boot| boot.host_files());
+    let locations: BTreeMap<PathBuf, String> = images
+        .chain(boot.filter_map(|(_, path)| parent_location(path)))
+        .collect();
     let locations = locations
         .into_iter()
         .map(|(directory, name)| StorageLocation { directory, name });

@@ -80,6 +80,7 @@ pub use installer::GuestAgentInstaller;
 pub use inventory::OvercommitPolicy;
 pub use plasmavmc_disks::pools::LocalPool;
 pub use plasmavmc_disks::replicas::Keepers;
+pub(crate) use ports::blocked_ports;
 pub use shutdown::LocalShutdown;
 
 use claims::Claimant;

@@ -3,13 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use plasmavmc_core::ports::{ProbeFailures, ProbeTarget, probe_targets};
 use plasmavmc_kvm::storage_daemon::{ReplicaError, listen_for_probes};
 use plasmavmc_net::{UdpResponder, probe_udp};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, task};
-use plasmavmc_types::{Address, HostId, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};
+use plasmavmc_types::{Address, HostId, HostPort, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -82,7 +82,9 @@ impl PortProber {
             ticks.tick().await;
             self.answer_probes().await;
             send_if_changed(&sender, self.status.clone());
-            let failed = self.probe_other_hosts().await;
+            let targets = self.cache.read(|view| probe_targets(view, self.host));
+            let own = self.udp.as_ref().map(|(address, _)| *address);
+            let failed = probe_all(targets, own, &mut self.addresses).await;
             self.status.report.blocked = failures.record_round(&failed);
             send_if_changed(&sender, self.status.clone());
         }
@@ -130,19 +132,38 @@ impl PortProber {
         let task = task::spawn(async move { while listener.accept().await.is_ok() {} });
         Ok((address, AbortOnDropHandle::new(task)))
     }
+}
 
-    /// Returns the targets that did not answer.
-    async fn probe_other_hosts(&mut self) -> Vec<ProbeTarget> {
-        let own = self.udp.as_ref().map(|(address, _)| *address);
-        let mut probes = Vec::new();
-        for target in self.cache.read(|view| probe_targets(view, self.host)) {
-            // A name that does not resolve is not the fault of a firewall.
-            if let Some(ip) = self.addresses.resolve(target.address.clone()).await {
-                probes.push(async move { (probe(&target, own, ip).await == Some(false)).then_some(target) });
-            }
+/// Returns the targets that did not answer.
+async fn probe_all(targets: Vec<ProbeTarget>, own: Option<Ipv4Addr>, addresses: &mut AddressCache) -> Vec<ProbeTarget> {
+    let mut probes = Vec::new();
+    for target in targets {
+        // A name that does not resolve is not the fault of a firewall.
+        if let Some(ip) = addresses.resolve(target.address.clone()).await {
+            probes.push(async move { (probe(&target, own, ip).await == Some(false)).then_some(target) });
         }
-        join_all(probes).await.into_iter().flatten().collect()
     }
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// Tries the ports of the hosts that are online now. Returns how many there are, and those that fail twice.
+pub async fn blocked_ports(cache: &Cache, host: HostId) -> (usize, Vec<HostPort>) {
+    let (targets, own) = cache.read(|view| {
+        let mut targets = probe_targets(view, host);
+        targets.retain(|it| view.open_session_epoch(it.port.host).is_some());
+        let record = view
+            .host_record(host)
+            .filter(|_| view.port_report(host).is_some_and(|it| it.answers_udp));
+        (targets, record.and_then(|it| it.cluster_address().cloned()))
+    });
+    let (count, mut addresses) = (targets.len(), AddressCache::default());
+    let own = match OptionFuture::from(own.map(|own| addresses.resolve(own))).await {
+        Some(Some(IpAddr::V4(own))) => Some(own),
+        _ => None,
+    };
+    let failed = probe_all(targets, own, &mut addresses).await;
+    let failed = probe_all(failed, own, &mut addresses).await;
+    (count, failed.into_iter().map(|it| it.port).collect())
 }
 
 /// Whether the port answers. `None`: this host cannot try it.

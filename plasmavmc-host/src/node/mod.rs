@@ -4,6 +4,7 @@ mod authority;
 mod browse;
 mod connect;
 mod console;
+mod drill;
 mod guests;
 mod history;
 mod images;
@@ -37,6 +38,7 @@ use plasmavmc_api::images::ExpectedImage;
 use plasmavmc_api::{ApiError, Backend, LocalHost};
 use plasmavmc_disks::images::ImageManager;
 
+pub use drill::clean_up as clean_up_after_drills;
 pub use history::UsageRecorder;
 pub use listings::BackupListings;
 pub use service::NodeService;

@@ -30,16 +30,17 @@ use plasmavmc_proto::node::{
     SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
-    CompareChecksumsRequest, CompareChecksumsResponse, FirmwareArchive, KeepImagesRequest, KeepImagesResponse,
-    OpenRepositoryRequest, OpenRepositoryResponse, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest,
-    StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData,
+    CheckLedgersRequest, CompareChecksumsRequest, CompareChecksumsResponse, Findings, FirmwareArchive,
+    KeepImagesRequest, KeepImagesResponse, KillDrillVmRequest, KillDrillVmResponse, LedgerWrite, OpenRepositoryRequest,
+    OpenRepositoryResponse, ProbeHostRequest, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest,
+    StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData, WriteLedgersRequest,
 };
 use plasmavmc_types::{PoolName, ReplicaEpoch, Repository, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::console::attach;
-use super::{LocalNode, authority, connect, guests, images, telemetry, upgrade, volumes};
+use super::{LocalNode, authority, connect, drill, guests, images, telemetry, upgrade, volumes};
 use crate::agent::migration;
 use crate::operations::{disks_error, transfer};
 
@@ -343,6 +344,30 @@ impl Node for NodeService {
 
     async fn get_report(&self, _: Request<GetHostReportRequest>) -> RpcResult<HostReport> {
         Ok(Response::new(Box::pin(super::report::collect()).await))
+    }
+
+    async fn probe_host(&self, _: Request<ProbeHostRequest>) -> RpcResult<Findings> {
+        to_rpc_result(Box::pin(drill::probe(&self.local)).await)
+    }
+
+    async fn kill_drill_vm(&self, request: Request<KillDrillVmRequest>) -> RpcResult<KillDrillVmResponse> {
+        drill::kill(&self.local, parse_vm_id(&request.get_ref().vm)?)?;
+        Ok(Response::new(KillDrillVmResponse {}))
+    }
+
+    type WriteLedgersStream = Messages<LedgerWrite>;
+
+    async fn write_ledgers(&self, _: Request<WriteLedgersRequest>) -> RpcResult<Self::WriteLedgersStream> {
+        let writes = drill::write_ledgers(&require_disks(&self.local)?.context.pools);
+        Ok(Response::new(ReceiverStream::new(writes).boxed()))
+    }
+
+    async fn check_ledgers(&self, request: Request<CheckLedgersRequest>) -> RpcResult<Findings> {
+        let disks = require_disks(&self.local)?;
+        let name = self.local.backend.read_view(|view| view.host_name(disks.host));
+        Ok(Response::new(
+            drill::check_ledgers(&disks.context.pools, &name, request.get_ref()).await,
+        ))
     }
 
     async fn list_usage(&self, _: Request<ListUsageRequest>) -> RpcResult<VmUsages> {

@@ -190,8 +190,11 @@ fn write_uefi_flash(
 }
 
 fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), PreflightError> {
-    let field = "direct_boot.kernel";
-    arguments.push_option("-kernel", path_text(field, &boot.kernel)?);
+    let kernel = match boot.is_built_in() {
+        true => file::KERNEL,
+        false => path_text("direct_boot.kernel", &boot.kernel)?,
+    };
+    arguments.push_option("-kernel", kernel);
     if let Some(initrd) = &boot.initrd {
         let field = "direct_boot.initrd";
         let text = path_text(field, initrd)?;

@@ -123,8 +123,11 @@ async fn prepare_and_spawn(
     let mut descriptors = assign_inherited_fds(lock, &plan.taps, tpm, &mut resources);
     descriptors.extend(plan.device_locks.iter().map(AsFd::as_fd));
     if let Some(seed) = plan.seed {
-        directory.write_seed(&seed.image)?;
+        directory.write_private(crate::file::SEED_ISO, &seed.image)?;
         resources.seed = Some(seed.serial);
+    }
+    if spec.direct_boot.as_ref().is_some_and(|boot| boot.is_built_in()) {
+        directory.write_private(crate::file::KERNEL, plasmavmc_tiny::KERNEL)?;
     }
     // `doctor` reports a host that has no users for VMs.
     let user = qemu_user(

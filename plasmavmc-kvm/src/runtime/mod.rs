@@ -252,14 +252,14 @@ impl RuntimeDirectory {
         Ok(())
     }
 
-    /// Writes the seed disk. It contains the hash of the guest's password.
-    pub fn write_seed(&self, image: &[u8]) -> Result<(), RuntimeError> {
+    /// Writes a file that QEMU inherits. The seed disk contains the hash of the guest's password.
+    pub fn write_private(&self, name: &str, content: &[u8]) -> Result<(), RuntimeError> {
         use std::io::Write;
-        let path = self.path().join(file::SEED_ISO);
+        let path = self.path().join(name);
         let write = || -> io::Result<()> {
-            self.unlink(file::SEED_ISO)?;
-            let mut seed = self.open_file(file::SEED_ISO, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-            seed.write_all(image)
+            self.unlink(name)?;
+            let mut file = self.open_file(name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            file.write_all(content)
         };
         write().map_err(io_error("write", &path))
     }

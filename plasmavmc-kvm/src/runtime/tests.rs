@@ -51,7 +51,7 @@ fn each_start_has_a_seed_of_its_own_that_only_qemu_reads() {
     let vms = tempfile::tempdir().unwrap();
     let directory = RuntimeDirectory::create(vms.path(), id(1)).unwrap();
     for image in ["the first", "2nd"] {
-        directory.write_seed(image.as_bytes()).unwrap();
+        directory.write_private(file::SEED_ISO, image.as_bytes()).unwrap();
         let path = directory.path().join(file::SEED_ISO);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), image);
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);

@@ -323,6 +323,7 @@ impl MemberStarter {
             power_command: self.config.server.power_command.clone(),
         }));
         backend.engine.spawn(node::UsageRecorder::run(Arc::clone(&local)));
+        backend.engine.spawn(node::clean_up_after_drills(Arc::clone(&local)));
         local
     }
 

@@ -7,6 +7,7 @@
 //! ```
 //! Every operation ends: the component that runs it ends it, and after the deadline the controller does.
 
+mod drill;
 mod task;
 mod workflow;
 
@@ -14,6 +15,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::drill::{DrillCheck, DrillStep, Finding, Plug, PowerCut, Verdict};
 pub use self::task::{DiskTask, Progress, RepositoryTask, Task};
 pub use self::workflow::{
     GuestPatch, HostBoot, HostPower, HostUpgrade, PatchPhase, PatchProgress, ReadinessProbe, RebootPolicy,

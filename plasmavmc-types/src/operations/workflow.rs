@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{OperationKind, OperationState};
+use super::{DrillStep, OperationKind, OperationState};
 use crate::{AttemptId, Claim, HostId, ImageName, Network, OperationId, PoolName, ShortName, VmId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +34,7 @@ pub enum WorkflowKind {
     HandOver,
     Reclaim,
     Rehearsal,
+    Drill,
 }
 
 impl WorkflowKind {
@@ -48,6 +49,7 @@ impl WorkflowKind {
             Self::HandOver => "hand-over",
             Self::Reclaim => "reclaim",
             Self::Rehearsal => "rehearsal",
+            Self::Drill => "drill",
             Self::HostReboot => "reboot",
             Self::HostPowerOff | Self::ClusterShutdown => "shutdown",
         }
@@ -149,6 +151,7 @@ pub enum WorkAction {
     },
     Upgrade(HostUpgrade),
     HostPower(HostPower),
+    Drill(DrillStep),
     /// With its backup target.
     Site(ShortName, SiteAction),
     ShutDownCluster {
@@ -172,6 +175,7 @@ impl WorkAction {
             Self::Probe { .. } => "check",
             Self::Patch(_) => "patch",
             Self::Site(_, action) => action.verb(),
+            Self::Drill(step) => step.check.verb(),
             Self::DownloadPackage { .. } => "download",
             Self::Upgrade(_) => "upgrade",
             Self::HostPower(HostPower { is_reboot: true, .. }) => "reboot",
@@ -192,6 +196,7 @@ impl WorkAction {
             | Self::Probe { vm, .. }
             | Self::Patch(GuestPatch { vm, .. }) => Some(*vm),
             Self::Site(_, action) => action.vm(),
+            Self::Drill(step) => step.check.vm(),
             Self::PullImage { .. }
             | Self::Await { .. }
             | Self::DownloadPackage { .. }

@@ -85,13 +85,24 @@ pub struct DirectBoot {
 }
 
 impl DirectBoot {
+    /// In place of a path: the guest of the drill, which every server contains.
+    pub const BUILT_IN_KERNEL: &str = "built-in:tiny";
+
+    pub fn is_built_in(&self) -> bool {
+        self.kernel.as_os_str() == Self::BUILT_IN_KERNEL
+    }
+
+    /// The files that it needs on a host, each with its field.
+    pub fn host_files(&self) -> impl Iterator<Item = (&'static str, &std::path::Path)> {
+        let kernel = (!self.is_built_in()).then_some(("direct_boot.kernel", self.kernel.as_path()));
+        kernel
+            .into_iter()
+            .chain(self.initrd.as_deref().map(|path| ("direct_boot.initrd", path)))
+    }
+
     fn validate(&self, checks: &mut Validator) {
-        let files = [
-            ("direct_boot.kernel", Some(&self.kernel)),
-            ("direct_boot.initrd", self.initrd.as_ref()),
-        ];
-        for (field, path) in files {
-            let problem = path.and_then(|path| check_path(path));
+        for (field, path) in self.host_files() {
+            let problem = check_path(path);
             checks.require(problem.is_none(), field, || problem.unwrap_or_default());
         }
         let field = "direct_boot.cmdline";

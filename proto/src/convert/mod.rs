@@ -5,6 +5,7 @@
 //! back.
 
 pub mod code;
+pub mod drill;
 pub mod network;
 pub mod role;
 pub mod spec;

@@ -10,6 +10,9 @@ use crate::lab::prose::HOST_NAMES;
 /// Debian 13.
 pub const THREE_HOSTS: &[Case] = &[
     ("guide", begin_guide),
+    ("drill", |cluster, _| {
+        cluster.run(0, "drill").map(|said| eprintln!("{said}"))
+    }),
     ("sandbox", sandbox),
     ("migration", migration),
     ("power-cut", power_cut),

@@ -32,6 +32,13 @@ create_db() {
     is_protected
 }
 
+# The links and disks of emulated machines are slow enough for warnings.
+drill() {
+    plasmavmc cluster drill | tee drill.txt
+    says '(KVM +ok.*){3}(migration +ok.*){3}killed QEMU +ok.*snapshot +ok' cat drill.txt
+    [[ $(plasmavmc vm list; plasmavmc volume list) != *drill* ]]
+}
+
 check_qemu() {
     local pid cgroup
     pid=$(qemu_of db)

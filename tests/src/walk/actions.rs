@@ -56,6 +56,8 @@ pub enum Action {
     /// And takes the VM back, or reclaims it.
     HandOver,
     Rehearse,
+    /// It has VMs of its own, and is mostly cancelled.
+    Drill,
     Scrub,
     Export,
     /// Nothing, for the rest of a storm. An action could repair what the cluster has to repair by itself.
@@ -145,6 +147,7 @@ impl Action {
             // They take long, and mostly wait.
             Self::Scrub | Self::HandOver => 0.5,
             Self::Rehearse => when(backups == 0, 0.0, 0.3),
+            Self::Drill => 0.1,
             _ => 1.0,
         }
     }
@@ -211,6 +214,7 @@ impl Lane<'_> {
             Action::Restore | Action::RestoreLive | Action::RestoreAs => self.restore(action, name),
             Action::HandOver => self.hand_over(vm),
             Action::Rehearse => self.act(&format!("backup rehearse {name}")),
+            Action::Drill => self.drill(name),
             Action::Scrub => self.scrub(name),
             Action::Export => self.export(vm),
             Action::Rest => Ok(self.rest()),
@@ -403,6 +407,29 @@ impl Lane<'_> {
         self.subject.is_steady = false;
         self.wait_until_idle()?;
         Ok(outcome)
+    }
+
+    fn drill(&mut self, name: &str) -> Step {
+        let outcome = self.act("cluster drill --no-wait")?;
+        let (Outcome::Done(drill), world) = (&outcome, self.walk.world) else {
+            return Ok(outcome);
+        };
+        let (id, seconds) = (
+            drill["id"].as_str().unwrap_or_default(),
+            self.random.random_range(1..60),
+        );
+        world.command(name, &format!("op wait {id} --timeout {seconds}s"));
+        // A storm may swallow the request.
+        (0..5).find(|_| world.command(name, &format!("op cancel {id}")).is_done());
+        let ended = world.read(async |client| client.operation(id).await).ok().flatten();
+        let items = ended.into_iter().flat_map(|it| it.items);
+        match items
+            .flat_map(|it| it.findings)
+            .find(|it| it.remedy.contains("this is a bug"))
+        {
+            Some(finding) => Err((Category::LostWrite, format!("a drill has found: {finding:?}"))),
+            None => Ok(outcome),
+        }
     }
 
     fn back_up(&mut self, name: &str) -> Step {

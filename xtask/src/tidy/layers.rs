@@ -63,8 +63,8 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-kvm",
-        // Starts and stops its VMs through the guard's client, and understands the agent in the guest.
-        workspace: &[TYPES, SANDBOX, "plasmavmc-guard", "plasmavmc-agent"],
+        // Starts and stops its VMs through the guard's client, understands the agent in the guest, and contains a guest.
+        workspace: &[TYPES, SANDBOX, "plasmavmc-guard", "plasmavmc-agent", "plasmavmc-tiny"],
         external: None,
         never: STORES,
     },

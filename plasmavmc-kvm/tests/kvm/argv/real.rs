@@ -109,7 +109,9 @@ async fn qemu_takes_every_case_and_opens_what_was_meant() {
         let vms = deep_vms(root.path());
         if case.placed.seed.is_some() {
             let directory = RuntimeDirectory::create(&vms, id()).unwrap();
-            directory.write_seed(&[0; 2048]).unwrap();
+            directory
+                .write_private(plasmavmc_kvm::file::SEED_ISO, &[0; 2048])
+                .unwrap();
         }
         let mut running = RunningQemu::start(&case.command_line(), &vms).await;
         drop(taps);

@@ -227,7 +227,7 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 22] = [
+    const WHOLE: [&str; 23] = [
         "SetCertificate",
         "RenewCertificate",
         "CreateLoginLink",
@@ -247,6 +247,7 @@ mod tests {
         "SetSshKeys",
         "Backup",
         "BalanceHosts",
+        "RunDrill",
         "RebootCluster",
         "ShutDownCluster",
         "RotateAuthority",

@@ -46,11 +46,13 @@ fn a_report_has_the_logs_of_all_hosts_and_no_planted_secret() {
             plasmavmc user add ann --role viewer >>secrets 2>&1; plasmavmc cluster token >>secrets 2>&1
             grep -oE '[0-9a-zA-Z]{26,}' secrets >patterns; echo PLANTED >>patterns
 
+            plasmavmc cluster drill --no-wait >id; soon says 'quorum: ok' plasmavmc op get $(<id); plasmavmc op cancel $(<id)
+
             plasmavmc report --to report.tar; mkdir report; tar xf report.tar -C report --strip-components 1
             for host in h1 h2 h3; do
                 says INFO cat report/hosts/$host/log.txt; says 'QEMU emulator' cat report/hosts/$host/qemu.txt
             done
-            says '"db"' cat report/vms.json; says '127.0.0.1:1/.removed' grep -r . report
+            says 'quorum +ok' cat report/drill.txt; says '"db"' cat report/vms.json; says '127.0.0.1:1/.removed' grep -r . report
             if grep -rFf patterns report; then exit 1; fi"#;
         run_script(cluster, 0, script).await?;
         cluster.server(2).expect("it runs").kill();

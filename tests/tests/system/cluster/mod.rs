@@ -7,6 +7,7 @@ mod backups;
 mod ceph;
 mod devices;
 mod disk_move;
+mod drill;
 mod environments;
 mod failover;
 mod firmware;

@@ -1,5 +1,6 @@
 // The hosts: all of them, and one in detail.
 import {
+  ClipboardCheck,
   Download,
   Info,
   MapPin,
@@ -40,6 +41,7 @@ import {
   rebootAll,
   shutDownAll,
 } from './actions';
+import { Drill, PullThePlug } from './drill';
 import { Gauges, usageOf } from './usage';
 
 const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
@@ -71,6 +73,11 @@ export function Hosts() {
   return (
     <>
       <Heading title="Hosts">
+        {isAdmin.value && (
+          <Button icon={ClipboardCheck} onClick={() => open(<Drill />)}>
+            Run a drill…
+          </Button>
+        )}
         {isAdmin.value && <Menu label="Cluster" icon={Wrench} actions={actions} />}
         {isAdmin.value && (
           <Button kind="primary" icon={Plus} onClick={inviteHost}>
@@ -127,6 +134,11 @@ function HostActions({ host }: { host: Host }) {
         label="More actions"
         actions={[
           { label: 'Download log', icon: Download, run: () => downloadReport(host) },
+          state === Host_State.ALIVE && {
+            label: 'Drill: pull the plug…',
+            icon: Unplug,
+            run: () => open(<PullThePlug host={host} />),
+          },
           { label: 'Set zone…', icon: MapPin, run: () => open(<SetZone host={host} />) },
           {
             label: 'Remove from the cluster…',

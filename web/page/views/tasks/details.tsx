@@ -2,7 +2,13 @@
 import { api } from '../../api';
 import { isUnderWay } from '../../cluster';
 import { type Tone, bytes, count, duration, time } from '../../format';
-import { type Operation, type OperationItem, Operation_State } from '../../gen/operation_pb';
+import {
+  type Finding,
+  Finding_Verdict,
+  type Operation,
+  type OperationItem,
+  Operation_State,
+} from '../../gen/operation_pb';
 import { attempt } from '../../notices';
 import { Report, open } from '../../parts/dialog';
 import { Waiting, useLoaded } from '../../parts/load';
@@ -19,6 +25,12 @@ const STATES: Partial<Record<Operation_State, [string, Tone]>> = {
   [Operation_State.DONE]: ['done', 'good'],
   [Operation_State.FAILED]: ['failed', 'bad'],
   [Operation_State.CANCELLED]: ['cancelled', 'off'],
+};
+
+const VERDICTS: Partial<Record<Finding_Verdict, [string, Tone]>> = {
+  [Finding_Verdict.GOOD]: ['ok', 'good'],
+  [Finding_Verdict.SKIPPED]: ['left out', 'off'],
+  [Finding_Verdict.BAD]: ['failed', 'bad'],
 };
 
 export const TaskState = ({ of }: { of: Operation | OperationItem }) => (
@@ -103,9 +115,22 @@ function TaskDialog({ id, known }: { id: string; known?: Operation }) {
         </p>
       )}
       <Facts of={facts} />
+      <Table<Finding>
+        label="Findings"
+        items={task.items.flatMap(({ findings }) => findings)}
+        columns={{
+          Check: ({ check }) => check,
+          Verdict: ({ verdict }) => <State of={VERDICTS[verdict] ?? ['warning', 'warn']} />,
+          Details: ({ text, remedy }) => (
+            <>
+              {sentence(text)} {remedy && <strong>{sentence(remedy)}</strong>}
+            </>
+          ),
+        }}
+      />
       <Table<OperationItem>
         label="Parts"
-        items={task.items}
+        items={task.items.filter(({ findings }) => !findings.length)}
         columns={{
           Object: ({ subject }) => subject,
           Action: ({ action }) => taskName({ kind: action }),

@@ -1,0 +1,26 @@
+//! The file by which a host shows that its disk keeps what it has flushed. No replica or resync touches it.
+//!
+//! Write N fills slot N modulo [`SLOTS`] with that number. The host may have written more than its caller has heard of,
+//! and its last write may be torn, so a slot is only wrong if a part of it is older than it should be.
+
+pub const SLOTS: u64 = 256;
+pub const BLOCK_BYTES: usize = 4096;
+
+/// The offset and the content of a write. The first has the number 1.
+pub fn block(number: u64) -> (u64, Vec<u8>) {
+    (
+        number % SLOTS * BLOCK_BYTES as u64,
+        number.to_le_bytes().repeat(BLOCK_BYTES / 8),
+    )
+}
+
+/// How many of the writes up to `flushed` can be checked, and how many of them the file lacks.
+pub fn count_lost(file: &[u8], flushed: u64) -> (usize, usize) {
+    let numbers = flushed.saturating_sub(SLOTS) + 1..=flushed;
+    let is_kept = |number: &u64| {
+        let slot = file.chunks_exact(BLOCK_BYTES).nth((number % SLOTS) as usize);
+        let is_recent = |word: u64| word >= *number && word % SLOTS == number % SLOTS;
+        slot.is_some_and(|slot| slot.as_chunks().0.iter().all(|it| is_recent(u64::from_le_bytes(*it))))
+    };
+    (numbers.clone().count(), numbers.filter(|it| !is_kept(it)).count())
+}
