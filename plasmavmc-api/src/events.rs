@@ -145,9 +145,12 @@ impl EventStreamer {
                 // the VM.
                 transaction.iter().for_each(|change| visible_vms.apply_change(change));
                 let timed = transaction.iter().zip(&mut times);
-                output.extend(
-                    timed.filter_map(|(change, at_ms)| self.change_to_event(view, change, *at_ms, visible_vms)),
-                );
+                let found = timed.filter_map(|(change, at_ms)| self.change_to_event(view, change, *at_ms, visible_vms));
+                let mut found = Vec::from_iter(found);
+                if found.iter().any(|event| event.kind == events::FAILOVER_KIND) {
+                    found.retain(|event| event.kind != events::MOVE_KIND);
+                }
+                output.extend(found);
             }
             // A client that resumes between two events of one transaction gets both, rather than neither.
             for index in 1..output.len() {

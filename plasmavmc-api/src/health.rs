@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::health::{self, Goal, History, Kind, Probes, Problem, Subject};
+use plasmavmc_core::health::{self, Cause, Goal, History, Kind, Probes, Problem, Subject};
 use plasmavmc_core::problem::BySubject;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::{self, HostState};
@@ -110,6 +110,7 @@ pub fn to_api(view: &ClusterView, scope: &Scope, problems: BySubject<Problem>) -
     let is_visible = |problem: &Problem| scope.can_see_problem(view, problem);
     let redact = |problem: Problem| Problem {
         text: scope.redact_text(view, &problem.text),
+        remedy: scope.redact_text(view, &problem.remedy),
         ..problem
     };
     let mut visible: Vec<Problem> = problems.into_values().filter(is_visible).map(redact).collect();
@@ -137,6 +138,13 @@ fn problem_to_api(view: &ClusterView, problem: Problem) -> api::Problem {
     api::Problem {
         host,
         vm,
+        topic: match problem.cause {
+            Cause::NoSpace | Cause::LowSpace => api::problem::Topic::Space,
+            Cause::ReplicaDamaged | Cause::Damage => api::problem::Topic::Damage,
+            Cause::BackupFailed => api::problem::Topic::Backups,
+            _ => api::problem::Topic::Unspecified,
+        }
+        .into(),
         kind: kind.into(),
         goal: goal.into(),
         text: problem.text,

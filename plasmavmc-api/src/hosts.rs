@@ -16,6 +16,7 @@ use plasmavmc_proto::api::{
     PrepareHostShutdownRequest,
 };
 use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
 use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator, WorkflowKind};
 use plasmavmc_types::{Reason, ShortName, VmId};
@@ -27,17 +28,22 @@ use crate::upgrade::{PeerStatus, peer_statuses};
 use crate::workflow_call::WorkflowCall;
 use crate::{Api, LocalHost, Member, find_host, power, show};
 
-/// Needs no quorum: it is for clusters that do not work.
-async fn report(member: &Member, backend: &Backend, name: &str) -> Result<api::HostReport, ApiError> {
+/// Asks a host about itself. Needs no quorum: it is also for clusters that do not work.
+async fn ask_host<T, F>(
+    member: &Member,
+    backend: &Backend,
+    name: &str,
+    call: impl FnOnce(NodeRpcClient) -> F + Send,
+) -> Result<T, ApiError>
+where
+    F: Future<Output = Result<Response<T>, Status>> + Send,
+{
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(25);
     if backend.scope.is_limited() {
-        return Err(Rejection::needs_all_vm_access("read the logs of a host").into());
+        return Err(Rejection::needs_all_vm_access("look into a host").into());
     }
     let host = backend.read_view(|view| find_host(view, name))?;
-    let answer = member.call_host(host, None, TIMEOUT, |mut server| async move {
-        server.get_report(api::GetHostReportRequest::default()).await
-    });
-    answer.await.map_err(|status| {
+    member.call_host(host, None, TIMEOUT, call).await.map_err(|status| {
         let message = format!("host {name} does not respond: {}", status.message());
         rejection(Reason::HostUnresponsive, message).into()
     })
@@ -413,7 +419,21 @@ impl HostService for Api {
     }
 
     async fn get_host_report(&self, request: Request<api::GetHostReportRequest>) -> RpcResult<api::HostReport> {
-        to_rpc_result(report(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await)
+        let call =
+            |mut server: NodeRpcClient| async move { server.get_report(api::GetHostReportRequest::default()).await };
+        to_rpc_result(ask_host(&*self.member()?, &self.backend(&request)?, &request.get_ref().id, call).await)
+    }
+
+    async fn get_host_details(&self, request: Request<api::GetHostDetailsRequest>) -> RpcResult<api::HostDetails> {
+        let call = |mut server: NodeRpcClient| async move {
+            server.get_host_details(api::GetHostDetailsRequest::default()).await
+        };
+        to_rpc_result(ask_host(&*self.member()?, &self.backend(&request)?, &request.get_ref().id, call).await)
+    }
+
+    async fn check_host(&self, request: Request<api::CheckHostRequest>) -> RpcResult<api::HostChecks> {
+        let call = |mut server: NodeRpcClient| async move { server.check_host(api::CheckHostRequest::default()).await };
+        to_rpc_result(ask_host(&*self.member()?, &self.backend(&request)?, &request.get_ref().id, call).await)
     }
 
     async fn drain_host(&self, request: Request<DrainHostRequest>) -> RpcResult<api::Host> {

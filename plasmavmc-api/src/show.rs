@@ -151,6 +151,7 @@ fn with_status(vm: api::Vm, status: Option<&VmStatus>) -> api::Vm {
     api::Vm {
         guest_addresses: status.guest.addresses.iter().map(ToString::to_string).collect(),
         cloud_init: errors.map(|errors| api::CloudInitResult { errors }),
+        state_since_ms: status.since_ms,
         ready_since_ms: status.ready_since_ms.unwrap_or(0),
         leased: status.leased,
         observed_generation: status.generation,
@@ -332,13 +333,6 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
     let has_vms = heartbeat
         .as_ref()
         .is_some_and(|heartbeat| heartbeat.value.usage.vms > 0);
-    let state = match shown.state {
-        HostState::Alive => api::host::State::Alive,
-        HostState::Silent => api::host::State::Silent,
-        HostState::New => api::host::State::New,
-        HostState::Fenced => api::host::State::Fenced,
-        HostState::Witness => api::host::State::Witness,
-    };
     let mode = match record.mode() {
         _ if shown.is_shutdown_planned => api::host::Mode::ShuttingDown,
         HostMode::Active => api::host::Mode::Active,
@@ -349,7 +343,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
     let mut host = api::Host {
         id: id.to_string(),
         name: record.name().to_string(),
-        state: state.into(),
+        state: host_state_to_api(shown.state).into(),
         mode: mode.into(),
         addresses: record.addresses().iter().map(ToString::to_string).collect(),
         zone: record.zone().map(ToString::to_string).unwrap_or_default(),
@@ -362,9 +356,18 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         let facts = &heartbeat.facts;
         host.vcpus = heartbeat.capacity.vcpus;
         host.memory_mb = heartbeat.capacity.memory_mb;
-        host.vms = heartbeat.usage.vms;
-        host.vcpus_used = heartbeat.usage.vcpus;
-        host.memory_used_mb = heartbeat.usage.memory_mb;
+        // The last heartbeat of a fenced host still counts the VMs that have failed over.
+        if shown.state == HostState::Fenced {
+            host.vms = view
+                .vms
+                .values()
+                .filter(|vm| vm.host() == Some(id) && vm.is_desired_on())
+                .count() as u32;
+        } else {
+            host.vms = heartbeat.usage.vms;
+            host.vcpus_used = heartbeat.usage.vcpus;
+            host.memory_used_mb = heartbeat.usage.memory_mb;
+        }
         host.pools = facts.pools.iter().map(ToString::to_string).collect();
         host.pool_places = facts
             .pools
@@ -387,6 +390,16 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         host.limitations = facts.limitations.clone();
     }
     Some(with_last_fence(view, id, host))
+}
+
+fn host_state_to_api(state: HostState) -> api::host::State {
+    match state {
+        HostState::Alive => api::host::State::Alive,
+        HostState::Silent => api::host::State::Silent,
+        HostState::New => api::host::State::New,
+        HostState::Fenced => api::host::State::Fenced,
+        HostState::Witness => api::host::State::Witness,
+    }
 }
 
 fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::Host {

@@ -133,6 +133,9 @@ fn merge_listings(
                 }
                 missing.extend(listing.missing.into_iter().map(|why| format!("host {host}: {why}")));
             }
+            Err(status) if status.code() == tonic::Code::Unavailable => {
+                missing.push(format!("host {host} does not respond"))
+            }
             Err(status) => missing.push(format!("host {host}: {}", status.message())),
         }
     }
@@ -417,7 +420,7 @@ mod tests {
         );
         assert_eq!(listed.volumes.len(), 1);
         assert_eq!(listed.volumes[0].hosts, ["h1", "h2"]);
-        assert_eq!(listed.missing, ["host h2: a pool hangs", "host h3: it is off"]);
+        assert_eq!(listed.missing, ["host h2: a pool hangs", "host h3 does not respond"]);
     }
 
     #[test]

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
-    ActivateHostRequest, DrainHostRequest, GetHostRequest, GetHostTelemetryRequest, Host, ListHostsRequest,
-    ListVmsRequest, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, SetHostZoneRequest, Vm, host, vm,
+    ActivateHostRequest, DrainHostRequest, GetHostDetailsRequest, GetHostRequest, GetHostTelemetryRequest, Host,
+    ListHostsRequest, ListVmsRequest, PredictHostLossRequest, PrepareHostShutdownRequest, Replication,
+    SetHostZoneRequest, Vm, host, vm,
 };
 use tokio::time::{sleep, timeout};
 
@@ -14,7 +15,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::migration::POLL_INTERVAL;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
-use crate::show::{host_loss_table, host_text, hosts_table, millis, print_warning, usage_text};
+use crate::show::{host_details_text, host_loss_table, host_text, hosts_table, millis, print_warning, usage_text};
 use crate::vms::snapshots;
 use crate::{migration, power};
 
@@ -34,6 +35,11 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
         HostCommand::Get { host } => {
             let action = format!("get host {host}");
             print_host(context, &client.call(&action, GetHostRequest { id: host }).await?)
+        }
+        HostCommand::Details { host } => {
+            let action = format!("get the details of host {host}");
+            let details = client.call(&action, GetHostDetailsRequest { id: host }).await?;
+            context.print(&details, || host_details_text(&details, &context.screen))
         }
         HostCommand::Drain {
             host,

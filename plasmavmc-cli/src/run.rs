@@ -19,6 +19,18 @@ use crate::{
 /// Subcommands of `plasmavmc-server` that users may try here by mistake.
 const SERVER_COMMANDS: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
 
+/// Commands of Proxmox's `qm` that have another shape here.
+const QM_COMMANDS: [(&str, &str); 8] = [
+    ("rollback", "vm snapshot revert VM NAME"),
+    ("listsnapshot", "vm snapshot list VM"),
+    ("delsnapshot", "vm snapshot delete VM NAME"),
+    ("resize", "vm update VM --size +10G"),
+    ("suspend", "vm pause VM"),
+    ("terminal", "vm console VM"),
+    ("template", "image create --help"),
+    ("importdisk", "image import FILE"),
+];
+
 /// The body of `main`. It is here so that the futures of all commands are compiled once, with this library.
 pub fn main() -> anyhow::Result<ExitCode> {
     // A command does little in parallel, and starts faster with one thread.
@@ -61,7 +73,7 @@ fn parse_command_line(line: &[OsString]) -> Result<Cli, clap::Error> {
     let plain = line.iter().any(|word| word == "--no-color");
     let colours = if plain { ColorChoice::Never } else { ColorChoice::Auto };
     let matches = Cli::command().color(colours).try_get_matches_from(line);
-    let matches = matches.map_err(|error| with_limits_tip(with_subcommand_tip(error), line))?;
+    let matches = matches.map_err(|error| with_limits_tip(with_subcommand_tip(error, line), line))?;
     Cli::from_arg_matches(&matches)
 }
 
@@ -75,12 +87,27 @@ fn with_limits_tip(mut error: clap::Error, line: &[OsString]) -> clap::Error {
     error
 }
 
-fn with_subcommand_tip(mut error: clap::Error) -> clap::Error {
-    let typed = match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(typed)) if SERVER_COMMANDS.contains(&typed.as_str()) => typed.clone(),
-        _ => return error,
+fn with_subcommand_tip(mut error: clap::Error, line: &[OsString]) -> clap::Error {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
     };
-    let tip = format!("this is a server command that must be run on the host: see 'plasmavmc-server {typed} --help'");
+    let words = line.iter().filter_map(|word| word.to_str());
+    let is_first = words
+        .take_while(|word| word != typed)
+        .all(|word| Cli::command().find_subcommand(word).is_none());
+    let is_for_vms = Cli::command()
+        .find_subcommand("vm")
+        .is_some_and(|vm| vm.find_subcommand(typed).is_some());
+    let of_qm = QM_COMMANDS.iter().find(|(theirs, _)| theirs == typed);
+    let tip = match of_qm {
+        _ if SERVER_COMMANDS.contains(&typed.as_str()) => {
+            format!("this is a server command that must be run on the host: see 'plasmavmc-server {typed} --help'")
+        }
+        Some((_, ours)) => format!("use 'plasmavmc {ours}'"),
+        None if is_first && is_for_vms => format!("for VMs, use 'plasmavmc vm {typed}'"),
+        None => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }
@@ -99,7 +126,10 @@ async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
         false => Context::new(&cli.global, screen)?,
     };
     match command {
-        Command::Vm(command) => vms::run(&context, command).await,
+        Command::Vm(command) => match vms::run(&context, command).await {
+            Err(failure) => Err(vms::with_similar_name(&context, failure).await),
+            done => done,
+        },
         Command::Guest(command) => guests::run(&context, command).await,
         Command::Host(command) => host::run(&context, command).await,
         Command::Image(command) => images::run(&context, command).await,

@@ -15,6 +15,10 @@ use crate::stored::Changed;
 use crate::view::ClusterView;
 use crate::vms::conditions::no_space_reason;
 
+/// An event of this kind says more than the move of the same transaction.
+pub const FAILOVER_KIND: &str = "vm.failover";
+pub const MOVE_KIND: &str = "vm.moved";
+
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Event {
@@ -207,11 +211,11 @@ fn placement_event(
     let event = match before {
         None => Event::new("vm.placed", format!("VM {name} was placed on {host}")),
         Some(before) if before.host == placement.host => {
-            Event::new("vm.moved", format!("VM {name} was placed on {host} again"))
+            Event::new(MOVE_KIND, format!("VM {name} was placed on {host} again"))
         }
         Some(before) => {
             let text = format!("VM {name} was moved from {} to {host}", view.host_name(before.host));
-            Event::new("vm.moved", text)
+            Event::new(MOVE_KIND, text)
         }
     };
     Some(event.with_vm(vm).with_host(placement.host))
@@ -365,7 +369,9 @@ fn image_event(name: &ImageName, before: Option<&Image>, after: Option<&Image>) 
 fn session_event(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
     let name = view.host_name(host);
     let text = if !after.is_open() {
-        format!("host {name} is offline and was fenced: its protected VMs fail over, and the others stay down")
+        format!(
+            "host {name} is offline and was fenced, so it may no longer run HA VMs: its protected VMs fail over, and the others stay down"
+        )
     } else if before.is_some_and(|before| before.epoch == after.epoch && before.is_open()) {
         return None;
     } else {
@@ -410,6 +416,7 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
         });
     }
     let (kind, joint) = match decision.kind.as_str() {
+        _ if crate::failover::history::is_failover(decision) => (FAILOVER_KIND, ""),
         crate::firmware::DECISION_KIND => ("vm.firmware", ":"),
         crate::values::GIVE_UP_DECISION_KIND => ("vm.unstarted", ":"),
         crate::values::REPAIR_DECISION_KIND => ("vm.repaired", ":"),
@@ -418,7 +425,10 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
     };
     let vm = decision.vm?;
     let text = format!("VM {}{joint} {}", view.vm_name(vm), decision.text);
-    Some(Event::new(kind, text).with_vm(vm))
+    Some(Event {
+        host: decision.host.filter(|_| kind == FAILOVER_KIND),
+        ..Event::new(kind, text).with_vm(vm)
+    })
 }
 
 fn audit_event(view: &ClusterView, record: &AuditRecord) -> Event {
@@ -431,7 +441,20 @@ fn audit_event(view: &ClusterView, record: &AuditRecord) -> Event {
     Event {
         vm: vm.and_then(Result::ok).and_then(|vm| view.find_vm(&vm)),
         caller: Some(record.who.clone()),
-        ..Event::new(kind, record.text())
+        ..Event::new(kind, with_target_name(view, record).text())
+    }
+}
+
+/// The web UI names a host by its id.
+fn with_target_name(view: &ClusterView, record: &AuditRecord) -> AuditRecord {
+    let host = record
+        .target
+        .parse()
+        .ok()
+        .filter(|host| view.host_record(*host).is_some());
+    AuditRecord {
+        target: host.map_or_else(|| record.target.clone(), |host| view.host_name(host)),
+        ..record.clone()
     }
 }
 

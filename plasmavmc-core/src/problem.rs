@@ -93,6 +93,12 @@ pub enum Cause {
     ReplicaDamaged,
     Resyncing,
     ResyncFailed,
+    /// A pool is nearly full.
+    LowSpace,
+    /// A scrub or a read has found damage.
+    Damage,
+    /// Backups fail, or are overdue.
+    BackupFailed,
     /// A host or a feature reports it, and only the text says more.
     Reported,
 }
@@ -148,6 +154,10 @@ impl Problem {
     pub(crate) fn with_remedy(self, remedy: impl Into<String>) -> Self {
         let remedy = remedy.into();
         Self { remedy, ..self }
+    }
+
+    pub(crate) fn because(self, cause: Cause) -> Self {
+        Self { cause, ..self }
     }
 
     pub(crate) fn with_progress(self, progress: u64) -> Self {

@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 
 use prost_reflect::{DescriptorPool, EnumDescriptor, FileDescriptor, MessageDescriptor};
 
-pub use read::{FieldError, merge, merge_with_all_errors, with_suggestion};
+pub use read::{FieldError, closest, merge, merge_with_all_errors, with_suggestion};
 /// A value from JSON, YAML, or a flag. It keeps the order of its fields, and refuses duplicate fields.
 pub use serde_yaml_ng::{Mapping, Value as Node};
 pub use sparse::{explicit_fields, without_defaults};
@@ -40,7 +40,7 @@ macro_rules! described {
 }
 
 described! {
-    Oidc ApiToken TakeOverPlan CreateApiTokenResponse
+    HostDetails PendingChange Oidc ApiToken TakeOverPlan CreateApiTokenResponse
     Alerts LoginLink AddBackupTargetResponse BackupPlan BackupState BackupTarget Snapshot VmBackup BackupFile
     BalancePlan Certificate ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
@@ -86,6 +86,11 @@ pub fn describe_value(node: &Node) -> String {
         Node::Mapping(_) => "a group of fields".to_owned(),
         Node::Tagged(value) => format!("tagged as {}", value.tag),
     }
+}
+
+/// On one line, without control characters.
+pub fn printable_text(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// A group of fields.

@@ -258,10 +258,7 @@ pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
     if let Some((_, suggestion)) = FIELD_SYNONYMS.iter().find(is_match) {
         return format!("{prefix}; did you mean {suggestion}?");
     }
-    let common = |known: &str| known.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
-    let closeness = |known: &String| (levenshtein(word, known), std::cmp::Reverse(common(known)));
-    let is_close = |known: &&String| levenshtein(word, known) < word.len().min(3);
-    if let Some(suggestion) = known.iter().min_by_key(|known| closeness(known)).filter(is_close) {
+    if let Some(suggestion) = closest(word, known.iter().map(String::as_str)) {
         return format!("{prefix}; did you mean {suggestion}?");
     }
     // `memory` instead of `memory_mb`.
@@ -270,6 +267,13 @@ pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
         true => format!("{prefix}; expected one of {}", known.join(", ")),
         false => format!("{prefix}; did you mean {}?", longer.join(" or ")),
     }
+}
+
+/// The known word that this one may be a typo of.
+pub fn closest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let common = |known: &str| known.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
+    let nearest = known.min_by_key(|known| (levenshtein(word, known), std::cmp::Reverse(common(known))));
+    nearest.filter(|known| levenshtein(word, known) < word.len().min(3))
 }
 
 /// Whether `known` is `word` plus a suffix that starts with an underscore.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   plan       what has to change until the cluster has what is declared
+//!   file       the same for the text of a file
 //!   apply      carries a plan out, as a job of this server
 //!   progress   how far each change is, for the others and for clients
 //!   effects    images from outside, and programs in guests
@@ -10,6 +11,7 @@
 
 pub(super) mod apply;
 pub(super) mod effects;
+pub(super) mod file;
 mod plan;
 mod progress;
 
@@ -127,6 +129,29 @@ impl EnvironmentService for Api {
     async fn plan_environment(&self, request: Request<PlanEnvironmentRequest>) -> RpcResult<EnvironmentPlan> {
         let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
         to_rpc_result(preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await)
+    }
+
+    async fn plan_environment_file(
+        &self,
+        request: Request<api::PlanEnvironmentFileRequest>,
+    ) -> RpcResult<api::EnvironmentFilePlan> {
+        let (member, backend, effects) = (self.member()?, self.backend(&request)?, self.effects_for(&request)?);
+        let defaults = |image: &str| {
+            let defaults = member.local.image_defaults(image);
+            backend
+                .read_view(|view| backend.scope.vm_defaults(view, defaults))
+                .into()
+        };
+        to_rpc_result(
+            file::plan(
+                &backend,
+                effects.identity.role,
+                &effects,
+                defaults,
+                request.into_inner(),
+            )
+            .await,
+        )
     }
 
     type ApplyEnvironmentStream = apply::ApplyStream;

@@ -30,8 +30,8 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 const MAX_VIOLATIONS_BYTES: usize = 4096;
 /// The domain of the reasons.
 pub const ERROR_DOMAIN: &str = "plasmavmc";
-const NO_QUORUM_REMEDY: &str = "start the servers that are down, or repair the network between them; use `stale` to read \
-     this server's last known state";
+const NO_QUORUM_REMEDY: &str = "start the servers that are down, or repair the network between them. Until then, only \
+     a stale read shows this server's last known state";
 /// When to retry a call to a server that has just started.
 const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -79,8 +79,8 @@ pub enum ApiError {
     Contended { tries: u32 },
     #[error("{0}")]
     Kv(KvError),
-    #[error("this server did not catch up with the cluster within {} ms: try again, use another \
-         server, or read with `stale`", .0.as_millis())]
+    #[error("this server did not catch up with the cluster within {} ms: try again, or use another \
+         server", .0.as_millis())]
     CacheBehind(Duration),
     #[error(
         "your calls, streams and unread responses need more than the {} MiB that this server has for you: \

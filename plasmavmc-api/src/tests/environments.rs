@@ -115,6 +115,36 @@ async fn plan(backend: &Backend, request: &PlanEnvironmentRequest) -> Result<api
     preview_plan(backend, Role::Admin, &FakeGuests::default(), request).await
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_text_of_a_file_is_planned_and_its_mistakes_have_their_lines() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let plan = async |text: &str| {
+        let request = api::PlanEnvironmentFileRequest {
+            name: "shop".to_owned(),
+            text: text.to_owned(),
+            options: None,
+        };
+        let defaults = |_: &str| api::VmDefaults::default();
+        crate::environments::file::plan(&cluster.backend, Role::Admin, &FakeGuests::default(), defaults, request).await
+    };
+    let web = "vms:\n  web:\n    memory_mb: 64M\n";
+    let good = plan(&format!("{web}    vcpus: 1\n")).await.unwrap();
+    assert!(good.diff.starts_with("+ vm web\n") && good.apply.is_some(), "{good:?}");
+    for (field, says) in [
+        ("cpus: 1", "vms.web.cpus is unknown; did you mean vcpus?"),
+        ("vcpus: 9999", "vms.web.vcpus is 9999"),
+        ("notes: !file /etc/shadow", "!file works only on the command line"),
+    ] {
+        let bad = plan(&format!("{web}    {field}\n")).await.unwrap();
+        let first = &bad.mistakes[0];
+        assert!(
+            first.line == 4 && first.text.contains(says) && bad.apply.is_none(),
+            "{bad:?}"
+        );
+    }
+    assert!(plan(&"#".repeat(70_000)).await.is_err());
+}
+
 /// The changes as words: `create vm web`.
 fn words(plan: &api::EnvironmentPlan) -> Vec<String> {
     let words = plan.changes.iter().map(|change| {

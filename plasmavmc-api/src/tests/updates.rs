@@ -42,6 +42,46 @@ fn nic(name: &str) -> api::Nic {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pending_changes_are_taken_back_and_the_others_stay() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let vm = running(&cluster, "web").await;
+    let record = || {
+        let found = |view: &ClusterView| view.vm_record(vm.id.parse().unwrap()).cloned();
+        cluster.backend.read_view(found).unwrap()
+    };
+    let started = record().spec().clone();
+    let slow_card = api::Nic {
+        model: api::NicModel::E1000.into(),
+        ..nic("old")
+    };
+    let spec = api::VmSpec {
+        memory_mb: 3072,
+        nics: vec![slow_card, nic("new")],
+        notes: "kept".to_owned(),
+        ..Default::default()
+    };
+    change(&cluster, "web", &["memory_mb", "nics", "notes"], spec)
+        .await
+        .unwrap();
+    let pending = crate::vms::pending::compare(&started, &record());
+    let fields = Vec::from_iter(pending.changes.iter().map(|it| it.field.as_str()));
+    assert_eq!(fields, ["nics.old", "memory_mb"]);
+    assert!(pending.changes[1].text.ends_with(" -> 3G"), "{pending:?}");
+
+    let undone = update::update(&cluster.backend, pending.undo.unwrap(), patient()).await;
+    let spec = undone.unwrap().spec.unwrap();
+    let cards = Vec::from_iter(spec.nics.iter().map(|it| it.name.as_str()));
+    assert_eq!(
+        (spec.memory_mb, cards, &*spec.notes),
+        (started.memory_mb, vec!["new"], "kept")
+    );
+    assert_eq!(
+        crate::vms::pending::compare(&started, &record()),
+        api::PendingChanges::default()
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_name_and_the_number_of_a_deleted_vm_are_free_while_its_host_is_dead() {
     let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let old = running(&cluster, "web").await;

@@ -6,6 +6,7 @@
 //!   auto_pull   a new VM whose image the cluster does not have yet
 //!   clone     a new VM with the specification of another one
 //!   update    changes its specification, under a generation
+//!   pending   the changes that wait for its next start
 //!   removed_volumes   refuses an update that adds a volume again which is on another host
 //!   action    start, stop, delete and all other orders: admitted by core::lifecycle, one transaction
 //!   recover   continues a VM with an older replica of its disks
@@ -19,6 +20,7 @@ pub mod clone;
 pub mod create;
 mod hardware;
 mod images;
+pub(crate) mod pending;
 pub mod read;
 mod recover;
 pub(crate) mod removed_volumes;

@@ -125,6 +125,13 @@ impl VmService for Api {
         to_rpc_result(update::preview(&self.backend(&request)?, request.get_ref(), role).await)
     }
 
+    async fn get_pending_changes(
+        &self,
+        request: Request<api::GetPendingChangesRequest>,
+    ) -> RpcResult<api::PendingChanges> {
+        to_rpc_result(vms::pending::get(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await)
+    }
+
     async fn delete_vm(&self, request: Request<DeleteVmRequest>) -> RpcResult<Operation> {
         let options = request.get_ref();
         let (force_delete, keep_disks, generation) = (options.force, options.keep_disks, options.generation);

@@ -95,7 +95,7 @@ pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Ca
         .read_with_heartbeats(|view, heard| VmPresenter::new(view, heard, &backend.scope).vm_from_record(&record)))
 }
 
-/// What an update would do. It is refused for the same reasons, except for quotas and races.
+/// What an update would do. It is refused for the same reasons, except for races.
 pub async fn preview(
     backend: &Backend,
     request: &api::UpdateVmRequest,
@@ -103,7 +103,12 @@ pub async fn preview(
 ) -> Result<api::VmUpdatePreview, ApiError> {
     check_request_size(request)?;
     backend.catch_up().await?;
-    let (stored, spec) = backend.read_view(|view| next_spec(backend, view, role, request))?;
+    let (stored, spec) = backend.read_view(|view| {
+        let (stored, spec) = next_spec(backend, view, role, request)?;
+        let vm = stored.value.id();
+        drop(backend.scope.charge_vm_quota(view, vm, &spec, Transaction::new())?);
+        Ok::<_, ApiError>((stored, spec))
+    })?;
     let (vm, old) = (stored.value.id(), stored.value.spec());
     let runs = current_vm(backend, vm).is_some_and(|vm| vm.pid != 0);
     let later = runs.then(|| SpecDiff::between(old, &spec).needs_restart);

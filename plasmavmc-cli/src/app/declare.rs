@@ -1,5 +1,6 @@
 //! What an application needs of the cluster: its VM, as a message and as an environment file.
 
+use plasmavmc_envfile::new_vm::{apply_defaults, general_defaults};
 use plasmavmc_json::Node;
 use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript};
 
@@ -34,7 +35,7 @@ pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
         cloud_init: Some(CloudInit::default()),
         ..CreateVmRequest::default()
     };
-    crate::vms::apply_defaults(&mut vm, &crate::vms::general_defaults());
+    apply_defaults(&mut vm, &general_defaults());
     vm
 }
 

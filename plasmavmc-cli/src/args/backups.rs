@@ -41,7 +41,10 @@ pub enum SnapshotCommand {
     ///
     /// The replaced disks are kept as the snapshot 'undo' for one day, or until the next revert or
     /// restore.
-    #[command(after_help = "Example:\n  plasmavmc vm snapshot revert web before-upgrade")]
+    #[command(
+        visible_alias = "rollback",
+        after_help = "Example:\n  plasmavmc vm snapshot revert web before-upgrade"
+    )]
     Revert {
         /// VM name, vmid or ID
         #[arg(value_parser = parse_vm)]

@@ -16,9 +16,16 @@ pub enum HostCommand {
         #[arg(long)]
         stale: bool,
     },
-    /// Show details of a host
+    /// Show the state, the capacity and the warnings of a host
     #[command(after_help = "Example:\n  plasmavmc host get h1")]
     Get {
+        /// Host name or ID
+        #[arg(value_parser = parse_host)]
+        host: String,
+    },
+    /// Show the uptime, processor, kernel, drives, network cards and pending updates of a host
+    #[command(after_help = "Example:\n  plasmavmc host details h1")]
+    Details {
         /// Host name or ID
         #[arg(value_parser = parse_host)]
         host: String,

@@ -52,8 +52,8 @@ pub use patch::{PatchArgs, RebootPolicyArg};
 pub use spec::{CreateArgs, GuestArgs, HardwareArgs, VmPolicyArgs};
 pub use tools::{DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs, ReportArgs};
 pub use vms::{
-    BootMilestone, CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, MilestoneArgs, PowerArgs,
-    ProxyArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UpdateArgs,
+    BootMilestone, CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, MilestoneArgs, NewSize,
+    PowerArgs, ProxyArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UpdateArgs,
     VmActionArgs, VmArg, VmCommand, WaitArgs, WatchArgs,
 };
 pub use volume::VolumeCommand;

@@ -81,7 +81,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "POOL", requires = "system")]
     pub pool: Option<String>,
     /// Number of vCPUs
-    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
+    #[arg(long, visible_alias = "cores", value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub vcpus: Option<u32>,
     /// Memory, such as 512M or 4G
     #[arg(short, long, value_name = "SIZE", value_parser = parse_size_mb)]

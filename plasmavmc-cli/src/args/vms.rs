@@ -32,7 +32,7 @@ pub enum VmCommand {
     )]
     Clone(CloneArgs),
     /// Show details of a VM
-    #[command(after_help = "Examples:\n  plasmavmc vm get web\n  plasmavmc vm get 101 -o json")]
+    #[command(aliases = ["status", "config"], after_help = "Examples:\n  plasmavmc vm get web\n  plasmavmc vm get 101 -o json")]
     Get(GetArgs),
     /// List VMs
     #[command(
@@ -47,6 +47,7 @@ pub enum VmCommand {
     Start(StartArgs),
     /// Shut down VMs gracefully, or kill them with --force
     #[command(
+        alias = "shutdown",
         after_help = "Examples:\n  plasmavmc vm stop web\n  plasmavmc vm stop web --guest-timeout 5m\n  plasmavmc vm stop web --force\n  plasmavmc vm stop --label app=shop"
     )]
     Stop(StopArgs),
@@ -90,11 +91,14 @@ pub enum VmCommand {
     /// Delete a VM permanently, with the disks that were created for it
     #[command(
         visible_alias = "rm",
+        alias = "destroy",
         after_help = "Examples:\n  plasmavmc vm delete web\n  plasmavmc vm rm web --force --yes\n  plasmavmc vm delete web --keep-disks"
     )]
     Delete(DeleteArgs),
     /// Change the configuration of a VM
-    #[command(after_help = "Examples:\n  \
+    #[command(
+        alias = "set",
+        after_help = "Examples:\n  \
              plasmavmc vm update web --memory 8G\n  \
              plasmavmc vm update web --agent optional --host h1 --host h2\n  \
              plasmavmc vm update web --size 40G\n  \
@@ -107,8 +111,28 @@ pub enum VmCommand {
              plasmavmc vm update web --set disks[root].bandwidth_mb=50M --set \
              disks[root].iops=500\n  \
              plasmavmc vm update web --file web.yaml\n\n\
-             Flags that take hosts or VMs replace the previous list.")]
+             Flags that take hosts or VMs replace the previous list."
+    )]
     Update(Box<UpdateArgs>),
+    /// Rename a VM. A guest with cloud-init gets the new host name at its next start
+    #[command(after_help = "Example:\n  plasmavmc vm rename web shop")]
+    Rename {
+        /// VM name, vmid or ID
+        #[arg(value_parser = parse_vm)]
+        vm: String,
+        /// New name
+        name: String,
+    },
+    /// Show the changes that a running VM gets only at its next start, with their old values
+    #[command(after_help = "Examples:\n  plasmavmc vm pending web\n  plasmavmc vm pending web --undo")]
+    Pending {
+        /// VM name, vmid or ID
+        #[arg(value_parser = parse_vm)]
+        vm: String,
+        /// Take them back
+        #[arg(long)]
+        undo: bool,
+    },
     /// Attach to the serial console; press Ctrl-] to detach
     #[command(after_help = "Examples:\n  \
              plasmavmc vm console web\n  \
@@ -408,15 +432,18 @@ pub struct UpdateArgs {
     /// `null` restores the default.
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     pub sets: Vec<String>,
+    /// New name
+    #[arg(long, value_name = "NAME", conflicts_with = "file")]
+    pub name: Option<String>,
     /// Number of vCPUs
-    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
+    #[arg(long, visible_alias = "cores", value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub vcpus: Option<u32>,
     /// Memory, such as 512M or 4G
     #[arg(long, value_name = "SIZE", value_parser = parse_size_mb)]
     pub memory: Option<u64>,
-    /// New size of the first disk; disks cannot shrink
-    #[arg(long, value_name = "SIZE", value_parser = parse_size_mb)]
-    pub size: Option<u64>,
+    /// New size of the first disk, or so much more, such as +10G; disks cannot shrink
+    #[arg(long, value_name = "[+]SIZE", value_parser = parse_new_size)]
+    pub size: Option<NewSize>,
     /// Add a disk, such as pool=default,size=10G; hot-plugged if the VM is running
     #[arg(short, long = "disk", value_name = "SPEC", value_parser = parse_disk)]
     pub disks: Vec<DiskArg>,
@@ -468,6 +495,20 @@ pub struct UpdateArgs {
     pub board: HardwareArgs,
     #[command(flatten)]
     pub policy: VmPolicyArgs,
+}
+
+/// In MiB.
+#[derive(Debug, Clone, Copy)]
+pub enum NewSize {
+    Total(u64),
+    More(u64),
+}
+
+fn parse_new_size(text: &str) -> Result<NewSize, String> {
+    match text.strip_prefix('+') {
+        Some(more) => parse_size_mb(more).map(NewSize::More),
+        None => parse_size_mb(text).map(NewSize::Total),
+    }
 }
 
 #[derive(Debug, Args)]

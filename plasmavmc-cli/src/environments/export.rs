@@ -7,17 +7,21 @@ use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{
     BackingImage, Image, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
 };
+use plasmavmc_proto::api::{ListDevicesRequest, ListPoolsRequest, Role, WhoAmIRequest};
 use plasmavmc_types::ImageDigest;
 
-use super::defaults::strip_defaults;
-use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, vm_references};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::{format_of_file, format_size_mb};
 use crate::show::{print, printable_text};
 use crate::vms::all_vms;
+use plasmavmc_envfile::defaults::strip_defaults;
+use plasmavmc_envfile::read::{
+    DEVICE_OUTPUT_FIELDS, NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, vm_references,
+};
 
 const OBJECT_KINDS: [&str; 3] = ["vm", "network", "image"];
+const TEMPORARY_LABELS: [&str; 3] = ["backup-test", "backup-open", "plasmavmc-drill"];
 const OMITTED_NOTE: &str = "not included: scripts, and the contents of disks (also those that a clone copied)";
 
 pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
@@ -40,16 +44,11 @@ pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure
     let names: BTreeMap<&str, &str> = vms.iter().map(|vm| (vm.id.as_str(), vm.name.as_str())).collect();
     let vms = vms
         .iter()
-        .filter(|vm| !vm.deleting && requested.take_match("vm", &vm.name));
+        .filter(|vm| !vm.deleting && (!objects.is_empty() || !is_temporary(vm)))
+        .filter(|vm| requested.take_match("vm", &vm.name));
     let vms: Vec<&Vm> = vms.collect();
     let keeps_addresses = vms.iter().any(|vm| has_address_rule(vm));
-    let disks = vms.iter().flat_map(|vm| &vm.spec).flat_map(|spec| &spec.disks);
-    let pools = disks.filter_map(|disk| match disk.location.as_ref()?.location.as_ref()? {
-        Location::Volume(volume) if volume.pool != "default" => Some(&volume.pool),
-        _ => None,
-    });
-    let remark = |pool| format!("pool {pool} is not included, and must be added first");
-    file.remarks.extend(BTreeSet::from_iter(pools).into_iter().map(remark));
+    file.add_pools_and_devices(context, &vms).await?;
     for vm in vms {
         file.vms
             .insert(vm.name.as_str().into(), vm_node(vm, &names, keeps_addresses));
@@ -58,6 +57,12 @@ pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure
         Some(missing) => Err(Failure::Usage(format!("{missing} not found"))),
         None => print(&file.into_yaml()),
     }
+}
+
+/// The cluster makes and removes these by itself.
+fn is_temporary(vm: &Vm) -> bool {
+    let mut specs = vm.spec.iter().filter(|spec| !spec.deletion_protection);
+    specs.any(|spec| TEMPORARY_LABELS.iter().any(|label| spec.labels.contains_key(*label)))
 }
 
 /// Which objects to print: all, or those that were named and have not been found yet.
@@ -99,12 +104,54 @@ impl ExportFilter {
 struct ExportFile {
     /// What cannot be declared.
     remarks: Vec<String>,
+    pools: Mapping,
+    devices: Mapping,
     images: Mapping,
     networks: Mapping,
     vms: Mapping,
 }
 
 impl ExportFile {
+    /// Those that these VMs name. Only an admin may declare them.
+    async fn add_pools_and_devices(&mut self, context: &Context, vms: &[&Vm]) -> Result<(), Failure> {
+        let specs = || vms.iter().flat_map(|vm| &vm.spec);
+        let pools = specs().flat_map(|spec| &spec.disks).filter_map(|disk| {
+            match disk.location.as_ref()?.location.as_ref()? {
+                Location::Volume(volume) if volume.pool != "default" => Some(&volume.pool),
+                _ => None,
+            }
+        });
+        let devices = specs().flat_map(|spec| spec.usb_devices.iter().chain(&spec.pci_devices));
+        let (mut pools, mut devices) = (
+            BTreeSet::from_iter(pools),
+            BTreeSet::from_iter(devices.map(|it| &it.name)),
+        );
+        let has_any = !pools.is_empty() || !devices.is_empty();
+        if has_any && context.call("get the user", WhoAmIRequest {}).await?.role() == Role::Admin {
+            for pool in context.call("list pools", ListPoolsRequest {}).await?.pools {
+                if pools.remove(&pool.name) {
+                    let key = format!("pool {}: in another cluster, add the key of Ceph", pool.name);
+                    self.remarks.extend(pool.ceph.is_some().then_some(key));
+                    self.pools
+                        .insert(pool.name.as_str().into(), object_node(&pool, &POOL_OUTPUT_FIELDS));
+                }
+            }
+            for device in context.call("list devices", ListDevicesRequest {}).await?.devices {
+                if devices.remove(&device.name) {
+                    self.devices
+                        .insert(device.name.as_str().into(), object_node(&device, &DEVICE_OUTPUT_FIELDS));
+                }
+            }
+        }
+        let missing = pools
+            .iter()
+            .map(|name| ("pool", name))
+            .chain(devices.iter().map(|name| ("device", name)));
+        self.remarks
+            .extend(missing.map(|(kind, name)| format!("{kind} {name} is not included, and must be added first")));
+        Ok(())
+    }
+
     fn add_image(&mut self, image: &Image, is_offered: bool) {
         let mut fields = Mapping::new();
         // Limited users do not see the source.
@@ -135,7 +182,13 @@ impl ExportFile {
         if !self.vms.is_empty() {
             self.remarks.push(OMITTED_NOTE.to_owned());
         }
-        let sections = [("images", self.images), ("networks", self.networks), ("vms", self.vms)];
+        let sections = [
+            ("pools", self.pools),
+            ("devices", self.devices),
+            ("images", self.images),
+            ("networks", self.networks),
+            ("vms", self.vms),
+        ];
         let sections = sections.into_iter().filter(|(_, objects)| !objects.is_empty());
         let file: Mapping = sections
             .map(|(name, objects)| (name.into(), Node::Mapping(objects)))
@@ -146,8 +199,12 @@ impl ExportFile {
 }
 
 fn network_node(network: &Network) -> Node {
-    let mut fields = non_default_fields(network);
-    fields.retain(|name, _| name != "name" && OUTPUT_ONLY_FIELDS.iter().all(|output| name != *output));
+    object_node(network, &OUTPUT_ONLY_FIELDS)
+}
+
+fn object_node<M: ApiMessage>(object: &M, outputs: &[&str]) -> Node {
+    let mut fields = non_default_fields(object);
+    fields.retain(|name, _| name != "name" && outputs.iter().all(|output| name != *output));
     Node::Mapping(fields)
 }
 
@@ -281,9 +338,9 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::environments::files::ParsedFiles;
-    use crate::environments::read::parse_environment;
-    use crate::environments::yaml::parse;
+    use plasmavmc_envfile::read::ParsedFiles;
+    use plasmavmc_envfile::read::parse_environment;
+    use plasmavmc_envfile::yaml::parse;
 
     fn web() -> VmSpec {
         let volume = |pool: &str, volume: &str| {

@@ -3,30 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::yaml::{SourceError, SourceLocation, YamlTree, parse};
+use plasmavmc_envfile::read::ParsedFiles;
+
 use crate::failure::Failure;
 use crate::vms::read_text;
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const STDIN: &str = "-";
 
-/// The contents of all files, and the environment's default name if none of them sets one.
-#[derive(Debug, Clone)]
-pub struct ParsedFiles {
-    pub documents: Vec<YamlTree>,
-    pub errors: Vec<SourceError>,
-    pub default_name: Option<String>,
-}
-
 pub fn read_all(given: &[PathBuf]) -> Result<ParsedFiles, Failure> {
-    let mut source = ParsedFiles {
-        documents: Vec::new(),
-        errors: Vec::new(),
-        default_name: match given {
-            [one] => default_environment_name(one),
-            _ => None,
-        },
-    };
+    let mut source = ParsedFiles::new(match given {
+        [one] => default_environment_name(one),
+        _ => None,
+    });
     for path in given {
         for file in list_files(path)? {
             parse_file(&file, &mut source)?;
@@ -49,23 +38,7 @@ fn parse_file(path: &Path, source: &mut ParsedFiles) -> Result<(), Failure> {
             false => read_text(&included_path).map_err(|failure| failure.to_string()),
         }
     };
-    match parse(&name, &text, &included) {
-        Ok(documents) => {
-            // Empty YAML documents are ignored.
-            let before = source.documents.len();
-            source
-                .documents
-                .extend(documents.into_iter().filter(|tree| !tree.is_null()));
-            if source.documents.len() == before {
-                source.errors.push(SourceError {
-                    at: SourceLocation { file: name, line: 1 },
-                    field: String::new(),
-                    problem: "the file is empty; add a section such as vms: {web: {...}}".to_owned(),
-                });
-            }
-        }
-        Err(mistakes) => source.errors.extend(mistakes),
-    }
+    source.add_file(name, &text, &included);
     Ok(())
 }
 
@@ -122,6 +95,8 @@ fn default_environment_name(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_envfile::yaml::YamlTree;
+
     use super::*;
 
     #[test]

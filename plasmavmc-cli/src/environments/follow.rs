@@ -11,11 +11,11 @@ use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse, Operation, PlannedChange};
 use serde::Serialize;
 
-use super::plan::change_title;
 use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{Printer, printable_text};
+use plasmavmc_envfile::plan::change_title;
 
 /// Applies without --timeout. Images and scripts of many VMs can take hours.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(12 * 3600);

@@ -1,30 +1,26 @@
 //! `plasmavmc diff`, `apply`, `export`, `environment` and `schema`: environments that are declared in files.
 //!
 //! ```text
-//!   files --> tree (with lines) --> read --> DeclaredEnvironment --> server: plan --> shown, agreed --> server: apply
+//!   files --> plasmavmc-envfile --> DeclaredEnvironment --> server: plan --> shown, agreed --> server: apply
 //! ```
 //! Must never: keep a state of its own, or change anything that the plan did not show.
 
-mod check;
-mod defaults;
-mod differences;
 mod export;
 mod files;
 mod follow;
-mod plan;
-mod read;
 mod schema;
-mod source_map;
-mod yaml;
 
 use std::path::PathBuf;
 
+use plasmavmc_envfile::plan::plan_text;
+use plasmavmc_envfile::read::{self, ParsedEnvironment, ParsedFiles};
+use plasmavmc_envfile::source_map::SourceMap;
+use plasmavmc_envfile::yaml::SourceError;
 use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{
     ApplyEnvironmentRequest, DeclaredEnvironment, EnvironmentPlan, ForgetEnvironmentRequest, ListEnvironmentsRequest,
     PlanEnvironmentRequest, SetSshKeysRequest,
 };
-use prost::Message;
 use serde::Serialize;
 
 use crate::args::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand, OutputFormat};
@@ -32,17 +28,11 @@ use crate::context::Context;
 use crate::failure::{ErrorResponse, Failure};
 use crate::show::{Table, age, print};
 use crate::vms::{confirm, is_interactive, shell_quote_if_needed};
-use plan::plan_text;
-use read::ParsedEnvironment;
-use source_map::SourceMap;
-use yaml::SourceError;
 
 pub use export::{declared_fields, export};
 pub use schema::print_schema;
 
 const MAX_ERRORS: usize = 20;
-/// Servers accept requests of 1 MiB, and there is more in one than the environment.
-const MAX_ENVIRONMENT_BYTES: usize = 1000 * 1024;
 
 pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
     let declared = read_files(context, &args.source.files, args.prune).await?;
@@ -161,18 +151,12 @@ fn changed_vms(plan: &EnvironmentPlan) -> std::collections::BTreeSet<&str> {
 
 /// The VM that a text declares.
 pub fn parse_single_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
-    let documents = yaml::parse(&"the converted VM".into(), text, &|_| {
+    let mut source = ParsedFiles::new(Some("import".to_owned()));
+    source.add_file("the converted VM".into(), text, &|_| {
         Err("!file is not supported here".to_owned())
     });
-    let declared = documents.and_then(|documents| {
-        read::parse_environment(files::ParsedFiles {
-            documents,
-            errors: Vec::new(),
-            default_name: Some("import".to_owned()),
-        })
-    });
-    let describe =
-        |errors: Vec<yaml::SourceError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+    let declared = read::parse_environment(source);
+    let describe = |errors: Vec<SourceError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
     let first = declared.map_err(describe)?.environment.vms.pop();
     first
         .and_then(|declared| declared.vm)
@@ -196,38 +180,12 @@ async fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Resul
     });
     // The first reading only finds the images.
     let mut defaults = read::ImageDefaults::new();
-    for declared in read::parse_environment(source.clone())
-        .map_err(invalid)?
-        .environment
-        .vms
-    {
-        if let Some(key) = declared
-            .vm
-            .as_ref()
-            .and_then(read::boot_image)
-            .filter(|it| !defaults.contains_key(it))
-        {
-            let found = crate::vms::fetch_vm_defaults(context, &key, 0).await?;
-            defaults.insert(key, found);
-        }
+    for image in read::parse_environment(source.clone()).map_err(invalid)?.boot_images() {
+        let found = crate::vms::fetch_vm_defaults(context, &image, 0).await?;
+        defaults.insert(image, found);
     }
     let declared = read::parse_with_defaults(source, defaults).map_err(invalid)?;
-    let size = declared.environment.encoded_len();
-    if size > MAX_ENVIRONMENT_BYTES {
-        return Err(Failure::Usage(format!(
-            "the environment is {} KiB including embedded text, but the limit is {} KiB: split it \
-             into several environments",
-            size / 1024,
-            MAX_ENVIRONMENT_BYTES / 1024
-        )));
-    }
-    if prunes && !declared.is_named {
-        return Err(Failure::Usage(format!(
-            "--prune would also delete objects created by other files with the same name: set the \
-             environment name in the file, with environment: {}",
-            declared.environment.name
-        )));
-    }
+    declared.check_use(prunes).map_err(Failure::Usage)?;
     for warning in &declared.warnings {
         context.print_note(&format!("warning: {warning}"));
     }

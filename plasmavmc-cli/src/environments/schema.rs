@@ -8,9 +8,11 @@ use plasmavmc_proto::api::{CreateVmRequest, Device, GuestScript, Network, PoolDe
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use super::read::{DEVICE_OUTPUT_FIELDS, NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, REQUEST_ONLY_FIELDS};
 use crate::failure::Failure;
 use crate::show::print;
+use plasmavmc_envfile::read::{
+    DEVICE_OUTPUT_FIELDS, NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, REQUEST_ONLY_FIELDS,
+};
 
 const SIZE_PATTERN: &str = r"^[0-9]+(\.[0-9]+)?[MGTmgt](iB|B)?$";
 

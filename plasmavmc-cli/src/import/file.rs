@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use plasmavmc_envfile::new_vm::{apply_defaults, general_defaults};
 use plasmavmc_proto::api::DiskBus;
 use tempfile::TempDir;
 
@@ -17,7 +18,6 @@ use crate::context::Context;
 use crate::convert::{PRIVATE_NETWORK, allowed_name};
 use crate::failure::Failure;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
-use crate::vms::apply_defaults;
 
 const DEFINITIONS: [&str; 4] = ["ova", "ovf", "vmx", "xml"];
 /// Enough for the descriptor that is embedded in a VMDK.
@@ -228,7 +228,7 @@ async fn open_disks(paths: &[PathBuf]) -> Result<SourceVm, Failure> {
         definition.add_disk(bus, 0, Some(DiskFile::at(path)));
         images.push(Some(image));
     }
-    apply_defaults(&mut definition.vm, &crate::vms::general_defaults());
+    apply_defaults(&mut definition.vm, &general_defaults());
     let note = "disk images contain no VM configuration: set it with --memory, --vcpus and --uefi";
     definition.add_note(note);
     Ok(SourceVm {

@@ -1,13 +1,14 @@
 //! Disks: `path=/x.qcow2,size=10G`, or `pool=default,volume=web-root,size=10G,from=/srv/debian.qcow2`, or
 //! `pool=default,image=debian-12`.
 
+use plasmavmc_envfile::image_files::parse_image;
+use plasmavmc_envfile::new_vm::{DEFAULT_POOL, complete_disk, volume_location};
 use plasmavmc_json::size::{parse_bandwidth_mb, parse_size_mb};
 use plasmavmc_proto::api::{
-    BackingImage, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume, disk_location,
+    BackingImage, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, disk_location,
 };
 use plasmavmc_types::whole_disk_id;
 
-use super::image::parse_image;
 use super::pairs::OptionList;
 
 const OPTION_KEYS: &[&str] = &[
@@ -29,8 +30,6 @@ const OPTION_KEYS: &[&str] = &[
     "iops",
     "bandwidth",
 ];
-/// Used if a disk specifies no pool.
-const DEFAULT_POOL: &str = "default";
 const FORMATS: &[(&str, DiskFormat)] = &[("qcow2", DiskFormat::Qcow2), ("raw", DiskFormat::Raw)];
 const BUSES: &[(&str, DiskBus)] = &[
     ("virtio-blk", DiskBus::VirtioBlk),
@@ -95,24 +94,9 @@ impl DiskArg {
         self
     }
 
-    /// Fills in default names for the disk at `index`. The volume name of a disk added later includes the generation,
-    /// so that it never reuses the volume of a removed disk.
-    pub fn into_disk(mut self, vm: &str, index: usize, generation: Option<u64>) -> Disk {
-        if self.disk.name.is_empty() {
-            self.disk.name = format!("disk{index}");
-        }
-        let location = self
-            .disk
-            .location
-            .as_mut()
-            .and_then(|location| location.location.as_mut());
-        if let Some(disk_location::Location::Volume(volume)) = location
-            && volume.volume.is_empty()
-        {
-            let suffix = generation.map(|generation| format!("-{generation}"));
-            volume.volume = format!("{vm}-{}{}", self.disk.name, suffix.unwrap_or_default());
-        }
-        self.disk
+    /// See [`complete_disk`].
+    pub fn into_disk(self, vm: &str, index: usize, generation: Option<u64>) -> Disk {
+        complete_disk(self.disk, vm, index, generation)
     }
 }
 
@@ -234,14 +218,10 @@ fn path_location(path: &str, key: &str) -> Result<DiskLocation, String> {
     }
 }
 
-pub fn volume_location(pool: &str, volume: &str) -> DiskLocation {
-    let (pool, volume) = (pool.to_owned(), volume.to_owned());
-    let location = Some(disk_location::Location::Volume(Volume { pool, volume }));
-    DiskLocation { location }
-}
-
 #[cfg(test)]
 mod tests {
+    use plasmavmc_proto::api::Volume;
+
     use super::*;
 
     fn check(text: &str, expected: Disk) {

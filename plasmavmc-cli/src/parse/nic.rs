@@ -10,27 +10,28 @@ use super::pairs::OptionList;
 
 const MODELS: &[(&str, NicModel)] = &[("virtio", NicModel::Virtio), ("e1000", NicModel::E1000)];
 
+const KEYS: &[&str] = &[
+    "bridge",
+    "network",
+    "address",
+    "mac",
+    "model",
+    "queues",
+    "name",
+    "bandwidth",
+    "vlans",
+    "extra-addresses",
+    "ip",
+    "gateway",
+    "dns",
+];
+
 /// Parses one `--nic`. The card gets its name later, when the whole list is known.
 pub fn parse_nic(text: &str) -> Result<Nic, String> {
-    let mut pairs = OptionList::parse(
-        text,
-        &[
-            "bridge",
-            "network",
-            "address",
-            "mac",
-            "model",
-            "queues",
-            "name",
-            "bandwidth",
-            "vlans",
-            "extra-addresses",
-            "ip",
-            "gateway",
-            "dns",
-        ],
-        &["user", "any-mac"],
-    )?;
+    // The networks that every cluster has need no key.
+    let is_network = matches!(text.split(',').next(), Some("lan" | "private"));
+    let text = &format!("{}{text}", if is_network { "network=" } else { "" });
+    let mut pairs = OptionList::parse(text, KEYS, &["user", "any-mac"])?;
     let is_user = pairs.take_flag("user")?;
     let network = match (is_user, pairs.take("bridge"), pairs.take("network")) {
         (true, None, None) => nic::Network::User(true),

@@ -429,3 +429,25 @@ fn an_incomplete_user_set_says_that_the_other_limits_must_be_repeated() {
         assert_eq!(text.contains("leave out are removed"), has_tip, "{text}");
     }
 }
+
+#[test]
+fn a_habit_of_qm_is_taken_or_answered_with_our_command() {
+    let parse = |line: &str| super::parse_command_line(&Vec::from_iter(line.split(' ').map(Into::into)));
+    for line in [
+        "vm rename a b",
+        "vm snapshot rollback a b",
+        "vm create a --cores 2 --nic lan",
+        "vm set a --size +1G",
+    ] {
+        parse(&format!("plasmavmc {line}")).unwrap();
+    }
+    for (line, tip) in [
+        ("list", "'plasmavmc vm list'"),
+        ("start 100", "'plasmavmc vm start'"),
+        ("vm rollback a b", "'plasmavmc vm snapshot revert"),
+        ("host strat", "unrecognized subcommand"),
+    ] {
+        let error = parse(&format!("plasmavmc {line}")).unwrap_err().to_string();
+        assert!(error.contains(tip), "{line}: {error}");
+    }
+}

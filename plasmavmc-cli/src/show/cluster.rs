@@ -22,9 +22,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     } else {
         status.leader.as_str()
     };
-    detail
-        .add_line("quorum", quorum)
-        .add_line("leader", format!("{leader} (term {})", status.term));
+    detail.add_line("quorum", quorum).add_line("leader", leader);
     // Without a quorum, no heartbeats arrive, and a server that has just started knows nothing yet.
     let counted = |count: u32, all: u32, word: &str| match (status.has_quorum, all) {
         (true, _) => format!("{count} of {all} {word}"),
@@ -36,7 +34,6 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         detail.add_line("witnesses", status.witnesses.to_string());
     }
     detail.add_line("vms", counted(status.vms_running, status.vms, "running"));
-    detail.add_line("revision", status.revision.to_string());
     if status.commit_latency_ms > 0.0 {
         let latency = format!("{:.1} ms", status.commit_latency_ms);
         let of_lease = match status.freeze_after_ms {
@@ -69,7 +66,13 @@ fn failover_text(status: &ClusterStatus) -> String {
     let waiting = &tolerance.vms;
     let answer = match waiting.len() {
         _ if tolerance.verdict() == Verdict::Tolerant => "yes".to_owned(),
-        0 => "no, quorum would be lost".to_owned(),
+        0 if tolerance.verdict() == Verdict::TooFewVoters => {
+            "not yet, that takes 3 hosts, or 2 and a witness".to_owned()
+        }
+        0 if tolerance.verdict() == Verdict::VotersOffline => {
+            format!("not while offline: {}", tolerance.hosts.join(", "))
+        }
+        0 => "no, the cluster would lose its majority".to_owned(),
         1..=MAX_NAMES => format!("no, not protected: {}", waiting.join(", ")),
         all => format!(
             "no, not protected: {} and {} more",

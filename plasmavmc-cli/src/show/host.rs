@@ -1,6 +1,8 @@
 //! Hosts, and the pools and networks on them.
 
-use plasmavmc_proto::api::{BalanceMove, Host, LeavingVm, ListDevicesResponse, Network, Pool, host, leaving_vm};
+use plasmavmc_proto::api::{
+    BalanceMove, Host, HostDetails, LeavingVm, ListDevicesResponse, Network, Pool, host, leaving_vm,
+};
 
 use super::detail::DetailView;
 use super::format_duration_ms;
@@ -226,6 +228,39 @@ pub fn host_text(host: &Host) -> String {
     detail.lines("warnings", host.warnings.iter());
     detail.lines("limitations", host.limitations.iter());
     detail.render()
+}
+
+pub fn host_details_text(host: &HostDetails, screen: &super::Printer) -> String {
+    let (colours, now_ms) = (screen.colours, screen.now_ms);
+    let mut detail = DetailView::default();
+    detail
+        .add_line("booted", super::age::timestamp_with_age(now_ms, host.booted_at_ms))
+        .add_line("system", &host.os)
+        .add_line("kernel", &host.kernel)
+        .add_line("processor", format!("{}, {} threads", host.processor, host.threads))
+        .lines("pending updates", host.pending_updates.map(|count| count.to_string()))
+        .lines("reboot", host.needs_reboot.then_some("needed by an installed update"))
+        .lines("problems", &host.problems);
+    let drives = Table::new(&host.drives)
+        .column("DRIVE", |drive| &drive.path)
+        .column("MODEL", |drive| &drive.model)
+        .column("SERIAL", |drive| &drive.serial)
+        .column("SIZE", |drive| Cell::number(format_space_mb(drive.size_bytes >> 20)))
+        .column("HEALTH", |drive| &drive.health)
+        .render_or_placeholder(colours, "no drives found");
+    let cards = Table::new(&host.cards)
+        .column("CARD", |card| &card.name)
+        .column("LINK", |card| match (card.is_up, card.speed) {
+            (false, _) => "down".to_owned(),
+            (true, 0) => "up".to_owned(),
+            (true, speed) => format!("up, {speed} Mbit/s"),
+        })
+        .column("MTU", |card| Cell::number(card.mtu))
+        .column("MAC", |card| &card.mac)
+        .column("PART OF", |card| &card.master)
+        .column("ADDRESSES", |card| card.addresses.join(", "))
+        .render_or_placeholder(colours, "no network cards found");
+    format!("{}\n\n{}\n\n{cards}", detail.render(), drives.trim_end())
 }
 
 #[cfg(test)]

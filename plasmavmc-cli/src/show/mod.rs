@@ -40,7 +40,7 @@ pub use cluster::{host_loss_table, members_table, status_text, timings_table};
 pub use drill::drill_text;
 pub use event::event_line;
 pub use guests::{agent_is_ok, channel_text, health_text, info_text};
-pub use host::{devices_text, host_text, hosts_table, moves_table, networks_table, pools_table};
+pub use host::{devices_text, host_details_text, host_text, hosts_table, moves_table, networks_table, pools_table};
 pub use images::{catalogue_table, images_table};
 pub use operations::{item_line, operation_text, operations_table};
 pub use table::{Cell, CellStyle, Table, printable_text};

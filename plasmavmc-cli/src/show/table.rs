@@ -1,6 +1,7 @@
 //! Tables without borders, which `awk` and `cut` can parse. Rows are never cut at the edge of the terminal.
 
 use comfy_table::{Attribute, Color, ContentArrangement, presets};
+pub use plasmavmc_json::printable_text;
 
 /// Colours a value by the health that it indicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,9 +123,4 @@ fn to_styled_cell(cell: &Cell) -> comfy_table::Cell {
     } else {
         styled
     }
-}
-
-/// On one line, without control characters.
-pub fn printable_text(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -305,13 +305,12 @@ fn a_cluster_of_two() -> ClusterStatus {
 #[test]
 fn the_status_of_a_cluster() {
     let expected = "
-failover        tolerates a host failure: no, quorum would be lost
+failover        tolerates a host failure: no, the cluster would lose its majority
 cluster         c-1
 quorum          yes
-leader          h1 (term 3)
+leader          h1
 hosts           1 of 2 online
 vms             3 of 4 running
-revision        77
 commit latency  1.2 ms (lease duration: 4.0s)
 timings         heartbeat 500ms, freeze after 4.0s, failover after 6.0s
 other timings   h2: freeze after 12s, failover after 15s
@@ -328,7 +327,7 @@ MEMBER  NAME  ROLE    REACHABLE  ADDRESS
     check(&status_text(&a_cluster_of_two(), false), expected);
     let headless = status_text(&ClusterStatus::default(), false);
     assert!(
-        headless.contains("NO: nothing can be changed") && headless.contains("none (term 0)"),
+        headless.contains("NO: nothing can be changed") && headless.contains("none"),
         "{headless}"
     );
 }
@@ -496,9 +495,9 @@ database (vmid 7) is unknown (12s ago) on h2: h2 was last heard of 12 s ago
 Its host is silent.
 
 Placement candidates:
-HOST  FITS  SCORE  REASON
-h1    no        -  needs 1000 MiB, 512 free; is draining
-h3    yes      40  -
+HOST  FITS  REASON
+h1    no    needs 1000 MiB, 512 free; is draining
+h3    yes   -
 
 Decisions:
    5m ago  place: on h2 (revision 12)

@@ -41,6 +41,11 @@ fn state_text(vm: &Vm) -> String {
     }
 }
 
+/// Nothing is known about the agent of a guest that has not booted, or has none.
+fn agent_text(vm: &Vm) -> String {
+    vm.agent.replace("not_asked", "").replace('_', " ")
+}
+
 fn state_style(state: State) -> CellStyle {
     match state {
         State::Running => CellStyle::Good,
@@ -65,7 +70,7 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
         .column("ADDRESS", |vm| ipv4_addresses(vm).join(","))
         .column("VCPUS", |vm| Cell::number(spec(vm).vcpus))
         .column("MEMORY", |vm| Cell::number(format_size_mb(spec(vm).memory_mb)))
-        .column("AGENT", |vm| vm.agent.replace('_', " "))
+        .column("AGENT", |vm| agent_text(vm))
         .column("AGE", |vm| age(now_ms, vm.created_at_ms));
     if wide {
         table = table
@@ -123,7 +128,7 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
         .lines("address", all_addresses(vm));
     detail.add_line("desired state", if vm.power_on { "running" } else { "stopped" });
     detail
-        .add_line("agent", vm.agent.replace('_', " "))
+        .add_line("agent", agent_text(vm))
         .add_line("ready", ready_text(vm, now_ms))
         .add_line("qemu", qemu_text(vm))
         .add_line("last exit", &vm.last_exit);
@@ -250,10 +255,6 @@ fn verdicts_table(verdicts: &[HostVerdict], colours: bool) -> String {
         .column("FITS", |verdict| match verdict.fits {
             true => Cell::to_styled_cell("yes", CellStyle::Good),
             false => Cell::to_styled_cell("no", CellStyle::Bad),
-        })
-        .column("SCORE", |verdict| match verdict.fits {
-            true => Cell::number(verdict.score),
-            false => Cell::number(""),
         })
         .column("REASON", |verdict| verdict.reasons.join("; "))
         .render(colours)

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use plasmavmc_envfile::new_vm::{apply_defaults, general_defaults};
 use plasmavmc_proto::api::{
     Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
     GetVmDefaultsRequest, Nic, Vm, VmDefaults, VmSpec, disk_location, nic,
@@ -78,10 +79,6 @@ pub async fn run(context: &Context, mut args: CreateArgs) -> Result<(), Failure>
         true => failure.map_message(words),
         false => failure,
     })
-}
-
-pub fn general_defaults() -> VmDefaults {
-    plasmavmc_types::VmDefaults::default().into()
 }
 
 /// The defaults for a VM that boots from this image or ISO.
@@ -248,6 +245,8 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
             "the VM has no name; use plasmavmc vm create NAME, or set name: in the file".to_owned(),
         ));
     }
+    // The server would also refuse the names of the volumes, which are made from this one.
+    plasmavmc_types::VmName::new(request.name.as_str()).map_err(|invalid| Failure::Usage(invalid.to_string()))?;
     set_if_given(&mut request.vcpus, args.vcpus);
     set_if_given(&mut request.memory_mb, args.memory);
     set_if_given(&mut request.vmid, args.vmid);
@@ -319,35 +318,6 @@ fn add_drivers_disc(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     let iso = &defaults.drivers_iso;
     if !iso.is_empty() && request.cdroms.len() == 1 && request.cdroms[0].iso != *iso {
         add_cdroms(request, vec![iso.clone()], Vec::new());
-    }
-}
-
-/// Fills in what neither flags nor the file specify, for a VM with an image or an ISO.
-pub fn apply_defaults(request: &mut CreateVmRequest, defaults: &VmDefaults) {
-    if request.vcpus == 0 {
-        request.vcpus = defaults.vcpus;
-    }
-    if request.memory_mb == 0 {
-        request.memory_mb = defaults.memory_mb;
-    }
-    request.tpm |= defaults.tpm;
-    // Zero is BIOS, and a required agent.
-    request.firmware = if request.firmware == 0 {
-        defaults.firmware
-    } else {
-        request.firmware
-    };
-    request.agent = if request.agent == 0 {
-        defaults.agent
-    } else {
-        request.agent
-    };
-    if request.nics.is_empty() {
-        request.nics.push(Nic {
-            name: "net0".to_owned(),
-            network: Some(nic::Network::Named(defaults.network.clone())),
-            ..Nic::default()
-        });
     }
 }
 

@@ -57,6 +57,28 @@ pub async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
     screen.print_list(&vms, || vms_table(&vms, args.wide, screen.colours, screen.now_ms))
 }
 
+/// If a VM was not found, suggests one whose name is nearly the same.
+pub async fn with_similar_name(context: &Context, mut failure: Failure) -> Failure {
+    if let Failure::Rejected { answer, .. } = &mut failure
+        && let Some(typed) = answer
+            .message
+            .strip_prefix("VM ")
+            .and_then(|it| it.strip_suffix(" not found"))
+        && let Ok(vms) = all_vms(
+            context,
+            ListVmsRequest {
+                stale: true,
+                ..Default::default()
+            },
+        )
+        .await
+        && let Some(similar) = plasmavmc_json::closest(typed, vms.iter().map(|vm| vm.name.as_str()))
+    {
+        answer.remedies.insert(0, format!("did you mean {similar}?"));
+    }
+    failure
+}
+
 /// Reads all pages.
 pub async fn all_vms(context: &Context, request: ListVmsRequest) -> Result<Vec<Vm>, Failure> {
     list_pages(context, "list VMs", request).await

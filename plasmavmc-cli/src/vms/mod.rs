@@ -26,11 +26,11 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 pub use confirm::{confirm, is_interactive};
-pub use create::{apply_defaults, create_and_start, fetch_vm_defaults, general_defaults};
+pub use create::{create_and_start, fetch_vm_defaults};
 pub use exposed_ports::print_endpoints as note_exposed_ports;
 pub use file::read as read_text;
 pub use guest::{choose_ssh_keys, key_comment, keys_from_arg};
-pub use inspect::{all_vms, fetch_vm, list_pages};
+pub use inspect::{all_vms, fetch_vm, list_pages, with_similar_name};
 pub use milestone::wait_for_milestone;
 pub use proxy::{open_tunnel, relay};
 pub use snapshots::take_before_change as snapshot_before;
@@ -53,6 +53,8 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
         VmCommand::Recover(args) => power::recover(context, args).await,
         VmCommand::Delete(args) => power::delete(context, args).await,
         VmCommand::Update(args) => update::run(context, *args).await,
+        VmCommand::Rename { vm, name } => update::rename(context, vm, name).await,
+        VmCommand::Pending { vm, undo } => update::pending(context, vm, undo).await,
         VmCommand::Console(args) => console::run(context, args).await,
         VmCommand::Ssh(args) => ssh::run(context, args).await,
         VmCommand::Proxy(args) => proxy::run(context, args).await,

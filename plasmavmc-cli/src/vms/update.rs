@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{Cdrom, CreateVmRequest, DiskLocation, UpdateVmRequest, Vm, VmSpec};
+use plasmavmc_proto::api::{
+    Cdrom, CreateVmRequest, DiskLocation, GetPendingChangesRequest, UpdateVmRequest, Vm, VmSpec,
+};
 use prost_types::FieldMask;
 use tonic::Code;
 
@@ -17,12 +19,12 @@ use super::exposed_ports;
 use super::file::merge_file;
 use super::inspect::fetch_vm;
 use super::set::{SpecUpdate, set_fields};
-use crate::args::{HardwareArgs, UpdateArgs, VmPolicyArgs};
+use crate::args::{HardwareArgs, NewSize, UpdateArgs, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::images;
 use crate::progress::ProgressLine;
-use crate::show::vm_line;
+use crate::show::{Table, vm_line};
 
 /// The server gives up after 20 s on a guest that does not release a device.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,6 +51,7 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
     let has_others =
         !args.labels.is_empty() || !args.disks.is_empty() || !args.nics.is_empty() || !args.remove.is_empty();
     let has_others = has_others || args.iso.is_some() || !args.eject.is_empty() || !args.cdroms.is_empty();
+    let has_others = has_others || args.name.is_some() || args.size.is_some();
     let has_others = has_others || !args.expose.is_empty() || !args.unexpose.is_empty();
     let has_others = has_others || args.board != HardwareArgs::default() || args.policy != VmPolicyArgs::default();
     if changes.is_empty() && !has_others {
@@ -90,7 +93,9 @@ fn field_assignments(args: &UpdateArgs) -> Vec<String> {
     let mut changes = args.sets.clone();
     changes.extend(args.vcpus.map(|vcpus| format!("vcpus={vcpus}")));
     changes.extend(args.memory.map(|mb| format!("memory_mb={mb}")));
-    changes.extend(args.size.map(|mb| format!("disks[0].size_mb={mb}")));
+    if let Some(NewSize::Total(mb)) = args.size {
+        changes.push(format!("disks[0].size_mb={mb}"));
+    }
     changes.extend(args.allow.iter().map(|ports| format!("allowed_ports={ports}")));
     changes.extend(args.allow_out.iter().map(|ports| format!("allowed_outgoing={ports}")));
     changes.extend(
@@ -104,6 +109,7 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
     let vm = fetch_vm(context, action, &args.vm).await?;
     let spec = vm.spec.unwrap_or_default();
     let mut changed = apply_assignments(&spec, changes)?;
+    change_name_and_size(&mut changed, args)?;
     change_devices(&mut changed, args, vm.generation)?;
     change_cdroms(&mut changed, args)?;
     change_ports(&mut changed, args)?;
@@ -130,6 +136,69 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
         request_id: context.request_id(),
     };
     context.call(action, request).await
+}
+
+fn change_name_and_size(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {
+    if let Some(name) = &args.name {
+        changed.spec.name.clone_from(name);
+        changed.fields.push("name".to_owned());
+    }
+    if let Some(NewSize::More(mb)) = args.size {
+        let no_disk = || Failure::Usage(format!("{} has no disk", args.vm));
+        let disk = changed.spec.disks.first_mut().ok_or_else(no_disk)?;
+        disk.size_mb = disk.size_mb.saturating_add(mb);
+        changed.fields.push("disks".to_owned());
+    }
+    Ok(())
+}
+
+pub async fn rename(context: &Context, vm: String, name: String) -> Result<(), Failure> {
+    let action = format!("rename vm {vm}");
+    let request = UpdateVmRequest {
+        id: vm,
+        spec: Some(VmSpec {
+            name,
+            ..VmSpec::default()
+        }),
+        update_mask: Some(FieldMask {
+            paths: vec!["name".to_owned()],
+        }),
+        generation: 0,
+        request_id: context.request_id(),
+    };
+    print_updated(context, &context.call(&action, request).await?)
+}
+
+pub async fn pending(context: &Context, vm: String, undo: bool) -> Result<(), Failure> {
+    let request = GetPendingChangesRequest { id: vm.clone() };
+    let pending = context
+        .call(&format!("get the pending changes of vm {vm}"), request)
+        .await?;
+    context.print_table(&pending.changes, |changes, colours| {
+        let table = Table::new(changes)
+            .column("FIELD", |it| &it.field)
+            .column("CHANGE", |it| &it.text);
+        table.render_or_placeholder(colours, "no change waits for a restart")
+    })?;
+    match pending.undo {
+        Some(request) if undo => {
+            let request_id = context.request_id();
+            context
+                .call(&format!("update vm {vm}"), UpdateVmRequest { request_id, ..request })
+                .await?;
+            context.print_note("these changes were taken back, except for a new password or a larger disk");
+        }
+        Some(_) => context.print_note(&format!(
+            "to apply them: plasmavmc vm restart {vm}. To take them back, add --undo"
+        )),
+        None if undo && !pending.changes.is_empty() => {
+            return Err(Failure::Usage(
+                "a new password or a larger disk cannot be taken back".to_owned(),
+            ));
+        }
+        None => {}
+    }
+    Ok(())
 }
 
 /// Changes what `vm create` sets with the same flags.
@@ -392,6 +461,25 @@ mod tests {
         let nics = changed.spec.nics.into_iter().map(|nic| nic.name);
         let names = changed.spec.disks.into_iter().map(|disk| disk.name).chain(nics);
         Ok((names.collect(), changed.fields))
+    }
+
+    #[test]
+    fn the_flags_of_qm_work() {
+        let args = parsed("--cores 4 --size +1G --name shop").unwrap();
+        let mut changed = apply_assignments(&VmSpec::default(), &field_assignments(&args)).unwrap();
+        assert!(
+            change_name_and_size(&mut changed, &args)
+                .unwrap_err()
+                .to_string()
+                .contains("has no disk")
+        );
+        changed.spec.disks.push(plasmavmc_proto::api::Disk {
+            size_mb: 10,
+            ..Default::default()
+        });
+        change_name_and_size(&mut changed, &args).unwrap();
+        let VmSpec { vcpus, name, disks, .. } = &changed.spec;
+        assert_eq!((*vcpus, name.as_str(), disks[0].size_mb), (4, "shop", 1034));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use plasmavmc_types::{
     OperationError, OperationId, Reason, RepositoryTask, ShortName, Task, VmId, VmName, VmRecord, WorkAction,
 };
 
-use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
+use crate::problem::{BySubject, Cause, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::snapshots::{self, VmDisks};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
@@ -269,8 +269,10 @@ fn uses_target(task: &Task, name: &ShortName) -> bool {
 pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let mut found = cleanup_problems(view, now_ms);
     found.extend(transfer::problems(view));
-    let mut add =
-        |subject: String, delay_ms: u64, text: String| drop(found.insert(subject, Problem::with_delay(delay_ms, text)));
+    let mut add = |subject: String, delay_ms: u64, text: String| {
+        let cause = cause_of(&subject);
+        found.insert(subject, Problem::with_delay(delay_ms, text).because(cause));
+    };
     for (name, target) in &view.backup_targets {
         if !target.value.is_key_confirmed {
             let text = format!(
@@ -329,6 +331,13 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         }
     }
     found
+}
+
+fn cause_of(subject: &str) -> Cause {
+    match subject.split(' ').next() {
+        Some("backup" | "test" | "unreachable" | "target") => Cause::BackupFailed,
+        _ => Cause::Reported,
+    }
 }
 
 /// What is wrong with a target itself: the kind, the delay of the alert, and the text.

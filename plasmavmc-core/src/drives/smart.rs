@@ -63,6 +63,13 @@ impl Health {
         })
     }
 
+    /// For a drive that has no problem.
+    pub fn summary(&self) -> String {
+        let wear = (self.worn_percent > 0).then(|| format!(", {} % worn out", self.worn_percent));
+        let errors = (self.errors > 0).then(|| format!(", {} errors in its life", self.errors));
+        format!("healthy{}{}", wear.unwrap_or_default(), errors.unwrap_or_default())
+    }
+
     /// The worst of what is wrong, and the remedy. The first completes a sentence that begins with the drive.
     pub fn problem(&self, has_new_errors: bool) -> Option<(String, &'static str)> {
         const SCRUB: &str = "Scrub its VMs, and replace it if the number grows";

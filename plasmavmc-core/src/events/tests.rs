@@ -222,7 +222,7 @@ fn hosts_join_change_and_report_for_duty() {
     check(&view, opened, Some(("host.session", "host h1 is online")));
     let fenced = session.fenced();
     let over = Changed::Session(&id, Some(&session), Some(&fenced));
-    let fenced = "host h1 is offline and was fenced: its protected VMs fail over, and the others stay down";
+    let fenced = "host h1 is offline and was fenced, so it may no longer run HA VMs: its protected VMs fail over, and the others stay down";
     check(&view, over, Some(("host.session", fenced)));
     check(&view, Changed::Session(&id, Some(&session), Some(&session)), None);
 }
@@ -254,6 +254,18 @@ fn only_waiting_and_giving_up_are_told_of_what_is_decided() {
         &view,
         Changed::Decision(&DecisionId { at_ms: 1, salt: 0 }, None, Some(&given_up)),
         Some(("vm.unstarted", "VM vm1: no host fits")),
+    );
+    let failover = Decision {
+        text: crate::failover::history::decision_text("h1", "h2"),
+        ..decision("failover")
+    };
+    check(
+        &view,
+        Changed::Decision(&DecisionId { at_ms: 1, salt: 0 }, None, Some(&failover)),
+        Some((
+            "vm.failover",
+            "VM vm1 failed over to h2, because host h1 stopped responding",
+        )),
     );
     let waits = decision(crate::values::WAIT_DECISION_KIND);
     check(

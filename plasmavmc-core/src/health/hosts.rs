@@ -3,8 +3,10 @@
 use plasmavmc_types::{HostId, HostInfo, WorkAction};
 
 use super::{Probes, is_open};
+use crate::failover::history;
 use crate::failover::protection::{parse_replication_warning, planned_absence, replica_gap};
 use crate::problem::{BySubject, Cause, Goal, Kind, LONG_DELAY_MS, Problem, SHORT_DELAY_MS, Subject};
+use crate::replicas::join_with_and;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible::{self, HostState, is_host_loss_unconfirmed};
 
@@ -106,11 +108,28 @@ fn absence(
         }
         _ if status.is_planned_offline() => planned?,
         _ => {
-            let remedy = "Check its power, its network and its server. If it is gone for good, remove it as dead";
+            let remedy = format!(
+                "{}Check the power and the network of {name}, and that plasmavmc-server runs there. \
+                 If {name} is gone for good, remove it from the cluster",
+                failovers_text(view, id)
+            );
             Problem::needs_person(Cause::HostOffline, offline, remedy).since(since_ms)
         }
     };
     Some(problem)
+}
+
+/// A sentence about the VMs that have left a host, if any have.
+fn failovers_text(view: &ClusterView, host: HostId) -> String {
+    const MAX_NAMED: usize = 5;
+    let vms = history::failed_over_from(view, host);
+    let mut names = Vec::from_iter(vms.iter().take(MAX_NAMED).map(|vm| format!("VM {}", view.vm_name(*vm))));
+    names.extend((vms.len() > MAX_NAMED).then(|| format!("{} more", vms.len() - MAX_NAMED)));
+    match vms.len() {
+        0 => String::new(),
+        1 => format!("{} has failed over to another host. ", names.concat()),
+        _ => format!("{} have failed over to other hosts. ", join_with_and(&names)),
+    }
 }
 
 /// Whether the last request for the power of a host was a reboot, from which it has not returned.
@@ -170,7 +189,20 @@ fn warnings(view: &ClusterView, id: HostId, facts: &HostInfo) -> Vec<(String, Pr
 fn pool_problems(view: &ClusterView, id: HostId, facts: &HostInfo) -> Vec<(String, Problem)> {
     let (host, is_online) = (view.host_name(id), view.open_session_epoch(id).is_some());
     let mut found = Vec::new();
-    let mut add = |key: String, text: String| found.push((key, Problem::with_delay(SHORT_DELAY_MS, text)));
+    let mut add = |key: String, text: String, cause: Cause| {
+        let remedy = match cause {
+            Cause::LowSpace => {
+                "Delete snapshots, images or volumes that you no longer need, move disks away, or enlarge it"
+            }
+            _ => "",
+        };
+        found.push((
+            key,
+            Problem::with_delay(SHORT_DELAY_MS, text)
+                .because(cause)
+                .with_remedy(remedy),
+        ));
+    };
     for (pool, info) in &facts.pool_places {
         let key = match view.remote_storage(pool) {
             Some(_) if !is_online => continue,
@@ -178,17 +210,21 @@ fn pool_problems(view: &ClusterView, id: HostId, facts: &HostInfo) -> Vec<(Strin
             None => format!("pool {pool} on {host}"),
         };
         if let Some(health) = info.health.as_ref().filter(|text| text.starts_with("HEALTH_ERR")) {
-            add(format!("health of {key}"), format!("{key}: Ceph reports {health}"));
+            add(
+                format!("health of {key}"),
+                format!("{key}: Ceph reports {health}"),
+                Cause::Reported,
+            );
         }
         if info.free_mb * 100 < info.size_mb * LOW_SPACE_PERCENT[usize::from(is_open(view, &key))] {
             let text = format!("{key} is low on space: {} of {} MiB free", info.free_mb, info.size_mb);
-            add(key, text);
+            add(key, text, Cause::LowSpace);
         }
     }
     for pool in facts.absent_pools.iter().filter(|_| is_online) {
         let why = facts.pool_problem(pool).unwrap_or("the warnings of that host say why");
         let text = format!("pool {pool} is unavailable on {host}: {why}");
-        add(format!("absent pool {pool} on {host}"), text);
+        add(format!("absent pool {pool} on {host}"), text, Cause::Reported);
     }
     found
 }

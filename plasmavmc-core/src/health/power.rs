@@ -224,7 +224,7 @@ impl Difference<'_> {
     fn reported(&self, status: &VmStatus) -> Problem {
         let (host, reason) = (&self.shown.host_name, &self.shown.reason);
         if let Some((why, cause, remedy)) = obstacle(status) {
-            let problem = Problem::needs_person(cause, format!("does not run on {host}: {why}"), remedy);
+            let problem = Problem::needs_person(cause, format!("is not running on {host}: {why}"), remedy);
             return match cause {
                 Cause::StartBlocked | Cause::DisksMissing => problem.after(RETRY_DELAY_MS),
                 _ => problem,

@@ -486,6 +486,24 @@ fn an_alert_about_protection_is_not_resolved_by_the_vm_going_down() {
 }
 
 #[test]
+fn a_dead_host_names_the_vms_that_have_failed_over_since_its_fence() {
+    let mut cluster = fenced(protected(), 2);
+    let text = crate::failover::history::decision_text("h2", "h1");
+    let mut remedy_after = |at_ms: u64, kind: &str, host: u32, text: &str| {
+        let decision =
+            plasmavmc_types::Decision::new(at_ms, kind, Some(vm_id(1)), Some(host_id(host)), text.to_owned());
+        cluster.view.put(
+            Entry::Decision(crate::stored::DecisionId { at_ms, salt: 0 }, decision),
+            1,
+        );
+        list(&cluster)["host h2"].remedy.clone()
+    };
+    assert!(remedy_after(1, "fence", 2, "").starts_with("Check the power"));
+    assert!(remedy_after(2, "failover", 1, &text).starts_with("VM vm1 has failed over to another host. Check"));
+    assert!(remedy_after(3, "fence", 2, "").starts_with("Check the power"));
+}
+
+#[test]
 fn a_host_is_listed_with_what_it_reports_or_with_what_a_call_shows() {
     let (hosts, none) = (|| Cluster::with_hosts(2), Probes::default());
     assert_eq!(texts(&fenced(hosts(), 2), &none), ["host h2 is offline"]);

@@ -95,7 +95,7 @@ impl<'a> ControlPlanner<'a> {
     fn move_from_fenced_host(&mut self, vm: &VmView, record: &Stored<VmRecord>, choice: HostChoice) -> bool {
         let Some(source) = vm.host() else { return false };
         let (name, source_name) = (&choice.name, self.view.host_name(source));
-        let text = format!("failover to {name}: host {source_name} was fenced");
+        let text = crate::failover::history::decision_text(&source_name, name);
         let still_fenced = Transaction::new().expect_unchanged(Key::Session(source), self.host_session(source));
         self.assign_host(ControlActionKind::Failover, vm, record, choice, text, still_fenced)
     }

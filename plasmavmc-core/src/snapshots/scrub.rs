@@ -7,7 +7,7 @@ use plasmavmc_types::{
 };
 
 use super::{disk_jobs, edit_restore_points};
-use crate::problem::{BySubject, Problem};
+use crate::problem::{BySubject, Cause, Problem};
 use crate::replicas::{ReplicaSet, damage};
 use crate::transaction::Transaction;
 use crate::values::REPAIR_DECISION_KIND;
@@ -293,7 +293,7 @@ pub(super) fn remedy(view: &ClusterView, vm: VmId) -> String {
             .to_owned();
     }
     format!(
-        "No intact copy of that data is in sync, and snapshots may share the damage. {}",
+        "No intact copy is available to repair it, and snapshots may share the damage. {}",
         backup_remedy(view, vm)
     )
 }
@@ -332,7 +332,12 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
                 describe(report)
             );
             let key = format!("scrub {vm} {host} {}", report.has_damage());
-            found.insert(key, Problem::about_vm(vm, 0, text));
+            let cause = if report.has_damage() {
+                Cause::Damage
+            } else {
+                Cause::Reported
+            };
+            found.insert(key, Problem::about_vm(vm, 0, text).because(cause));
         }
     }
     found

@@ -14,7 +14,7 @@ use plasmavmc_types::{HostId, OperationId, PoolName, ReplicaState, RestorePoints
 use super::seals::TrustedSeals;
 use super::{disk_jobs, edit_restore_points, restorable_snapshots, restore_points};
 use crate::disk_space::{FilesystemSpace, check_replica_space};
-use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
+use crate::problem::{BySubject, Cause, LONG_DELAY_MS, Problem};
 use crate::replicas::ReplicaSet;
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -137,7 +137,8 @@ pub fn problems(view: &ClusterView, is_open: impl Fn(&str) -> bool) -> BySubject
              there. Free some space, enlarge the pool, or move disks to another one that both of their hosts have"
         );
         let margin_mb = if is_open(&key) { needed_mb / 4 } else { 0 };
-        (spare_mb < needed_mb + margin_mb).then(|| (key, Problem::with_delay(LONG_DELAY_MS, text)))
+        (spare_mb < needed_mb + margin_mb)
+            .then(|| (key, Problem::with_delay(LONG_DELAY_MS, text).because(Cause::LowSpace)))
     };
     replicated_sizes(view).into_iter().filter_map(problem).collect()
 }

@@ -20,8 +20,9 @@ pub struct BlockDevice {
     name: String,
     pub path: String,
     r#type: String,
-    model: Option<String>,
-    serial: Option<String>,
+    pub model: Option<String>,
+    pub serial: Option<String>,
+    pub size: Option<u64>,
     fstype: Option<String>,
     label: Option<String>,
     uuid: Option<String>,
@@ -45,8 +46,8 @@ pub async fn list_drives() -> io::Result<Vec<BlockDevice>> {
     struct List {
         blockdevices: Vec<BlockDevice>,
     }
-    let columns = "--output=NAME,PATH,TYPE,MODEL,SERIAL,FSTYPE,LABEL,UUID,MAJ:MIN";
-    let list: List = serde_json::from_str(&program::output("lsblk", &["--json", columns], TIMEOUT).await?)?;
+    let columns = "--output=NAME,PATH,TYPE,MODEL,SERIAL,SIZE,FSTYPE,LABEL,UUID,MAJ:MIN";
+    let list: List = serde_json::from_str(&program::output("lsblk", &["--json", "--bytes", columns], TIMEOUT).await?)?;
     let is_drive =
         |it: &BlockDevice| it.r#type == "disk" && !VIRTUAL_NAMES.iter().any(|name| it.name.starts_with(name));
     Ok(list.blockdevices.into_iter().filter(is_drive).collect())

@@ -15,7 +15,7 @@ use plasmavmc_types::PoolName;
 use tokio::sync::watch;
 
 use crate::program;
-pub use layout::list_drives;
+pub use layout::{BlockDevice, list_drives};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1800);
 /// A dying drive is slow to answer.
@@ -23,6 +23,30 @@ const SMARTCTL_TIMEOUT: Duration = Duration::from_secs(60);
 /// These make smartctl leave a sleeping drive alone, and exit with that status.
 pub const UNLESS_ASLEEP: &str = "--nocheck=standby,3";
 const ASLEEP_STATUS: i32 = 3;
+
+/// What a drive says.
+pub enum Smart {
+    Health(Health),
+    Asleep,
+    /// Virtual disks and many USB sticks have none.
+    Absent,
+}
+
+pub async fn read_smart(path: &str, timeout: Duration) -> io::Result<Smart> {
+    let output = program::run(
+        "smartctl",
+        &["--json", UNLESS_ASLEEP, "--health", "--attributes", path],
+        timeout,
+    )
+    .await?;
+    // Its status is not 0 if the drive has any problem.
+    let json = serde_json::from_slice(&output.stdout).ok();
+    Ok(match json.as_ref().and_then(Health::parse) {
+        Some(health) => Smart::Health(health),
+        None if output.status.code() == Some(ASLEEP_STATUS) => Smart::Asleep,
+        None => Smart::Absent,
+    })
+}
 
 pub struct DriveWatcher {
     pools: Pools,
@@ -107,16 +131,13 @@ impl DriveWatcher {
     }
 
     async fn check_drive(&mut self, drive: &layout::BlockDevice) -> Option<(String, &'static str)> {
-        let arguments = ["--json", UNLESS_ASLEEP, "--health", "--attributes", &drive.path];
-        let ran = program::run("smartctl", &arguments, SMARTCTL_TIMEOUT).await;
-        let is_asleep = ran.as_ref().is_ok_and(|it| it.status.code() == Some(ASLEEP_STATUS));
-        // Its status is not 0 if the drive has any problem.
-        let json = ran.as_ref().ok().and_then(|it| serde_json::from_slice(&it.stdout).ok());
-        match json.as_ref().and_then(Health::parse) {
-            Some(health) => drop(self.answers.insert(drive.id(), health)),
-            // Virtual disks and many USB sticks have no SMART.
-            None if is_asleep || ran.is_ok() && !self.answers.contains_key(&drive.id()) => {}
-            None => return Some(("does not answer smartctl".to_owned(), "Check the drive and its cable")),
+        match read_smart(&drive.path, SMARTCTL_TIMEOUT).await {
+            Ok(Smart::Health(health)) => drop(self.answers.insert(drive.id(), health)),
+            Ok(Smart::Asleep) => {}
+            Ok(Smart::Absent) if !self.answers.contains_key(&drive.id()) => {}
+            Ok(Smart::Absent) | Err(_) => {
+                return Some(("does not answer smartctl".to_owned(), "Check the drive and its cable"));
+            }
         }
         let health = self.answers.get(&drive.id())?;
         health.problem(

@@ -4,6 +4,7 @@ mod authority;
 mod browse;
 mod connect;
 mod console;
+mod details;
 mod drill;
 mod guests;
 mod history;
@@ -38,6 +39,7 @@ use plasmavmc_api::images::ExpectedImage;
 use plasmavmc_api::{ApiError, Backend, LocalHost};
 use plasmavmc_disks::images::ImageManager;
 
+pub use details::HostInspector;
 pub use drill::clean_up as clean_up_after_drills;
 pub use history::UsageRecorder;
 pub use listings::BackupListings;
@@ -69,6 +71,7 @@ pub struct LocalNodeInner {
     pub session_refusal: Option<tokio::sync::watch::Receiver<Option<String>>>,
     pub packages: crate::package::PackageInstaller,
     pub recorder: UsageRecorder,
+    pub inspector: HostInspector,
     pub power_command: Option<std::path::PathBuf>,
 }
 

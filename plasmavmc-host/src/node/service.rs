@@ -21,6 +21,7 @@ use plasmavmc_proto::api::{
     ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest, RepairGuestResponse, SendPackageRequest, VmUsages,
     WriteGuestFileRequest, WriteGuestFileResponse, agent,
 };
+use plasmavmc_proto::api::{CheckHostRequest, GetHostDetailsRequest, HostChecks, HostDetails};
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
@@ -35,6 +36,7 @@ use plasmavmc_proto::node::{
     OpenRepositoryResponse, ProbeHostRequest, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest,
     StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData, WriteLedgersRequest,
 };
+use plasmavmc_proto::node::{GetRunningSpecRequest, RunningSpec};
 use plasmavmc_types::{PoolName, ReplicaEpoch, Repository, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -344,6 +346,23 @@ impl Node for NodeService {
 
     async fn get_report(&self, _: Request<GetHostReportRequest>) -> RpcResult<HostReport> {
         Ok(Response::new(Box::pin(super::report::collect()).await))
+    }
+
+    async fn get_host_details(&self, _: Request<GetHostDetailsRequest>) -> RpcResult<HostDetails> {
+        Ok(Response::new(Box::pin(self.local.inspector.details()).await))
+    }
+
+    async fn check_host(&self, _: Request<CheckHostRequest>) -> RpcResult<HostChecks> {
+        let checks = Box::pin(self.local.inspector.check()).await;
+        let failure = |error| Status::failed_precondition(format!("its checks have failed: {error}"));
+        checks.map(Response::new).map_err(failure)
+    }
+
+    async fn get_running_spec(&self, request: Request<GetRunningSpecRequest>) -> RpcResult<RunningSpec> {
+        let machine = self.local.consoles.machine(parse_vm_id(&request.get_ref().vm)?).ok();
+        let json = machine.map(|it| serde_json::to_string(&*it.state().borrow().spec));
+        let json = json.transpose().map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(RunningSpec { json }))
     }
 
     async fn probe_host(&self, _: Request<ProbeHostRequest>) -> RpcResult<Findings> {

@@ -16,10 +16,10 @@ pub enum FetchError {
     #[error("failed to download {url} (HTTP status {status}): try again later")]
     Status { url: String, status: u16 },
     #[error(
-        "{url} is unreachable. Check that this host has internet access. To use a proxy, set \
+        "{url} is unreachable ({cause}). Check that this host has internet access. To use a proxy, set \
          https_proxy for the server"
     )]
-    Unreachable { url: String, source: ureq::Error },
+    Unreachable { url: String, cause: ureq::Error },
     #[error(
         "{url} has no valid certificate. Are the clock of this host and its certificates (package ca-certificates) up \
          to date?"
@@ -61,11 +61,11 @@ impl FetchError {
             ureq::Error::RequireHttpsOnly(to) => Self::Unencrypted { url, to },
             ureq::Error::TooManyRedirects => Self::Redirects { url },
             ureq::Error::HostNotFound | ureq::Error::Timeout(Timeout::Resolve | Timeout::Connect) => {
-                Self::Unreachable { url, source }
+                Self::Unreachable { url, cause: source }
             }
             ureq::Error::Rustls(_) => Self::Certificate { url, source },
             ureq::Error::Io(ref error) if is_tls_error(error) => Self::Certificate { url, source },
-            ureq::Error::Io(ref error) if !is_disconnect(error) => Self::Unreachable { url, source },
+            ureq::Error::Io(ref error) if !is_disconnect(error) => Self::Unreachable { url, cause: source },
             ureq::Error::Io(_) | ureq::Error::Timeout(_) => Self::Interrupted { url, source },
             _ => Self::InvalidResponse { url, source },
         }

@@ -60,7 +60,8 @@ pub(super) fn cloud_config(seed: &Seed<'_>) -> Value {
 fn default_user_config(seed: &Seed<'_>) -> Value {
     let name = seed.cloud_init.user.as_str();
     let sudo = "ALL=(ALL) NOPASSWD:ALL";
-    match &seed.cloud_init.password_hash {
+    let hash = seed.cloud_init.password_hash.as_ref();
+    match hash.filter(|hash| hash.reveal() != plasmavmc_types::PasswordHash::NONE) {
         Some(hash) => json!({ "hashed_passwd": hash.reveal(), "lock_passwd": false, "name": name, "sudo": sudo }),
         // No password has the hash `*`. cloud-init also locks the password, but not in Alpine's images, whose SSH
         // server refuses locked users even if they have the right key.

@@ -306,6 +306,7 @@ impl MemberStarter {
         backend.engine.spawn(devices.clone().run());
         let local = Arc::new(node::LocalNode::from(LocalNodeInner {
             backup_listings: node::BackupListings::default(),
+            inspector: node::HostInspector::new(self.config.directories.state.clone()),
             recorder: node::UsageRecorder::new(&self.config.directories.state),
             backend: backend.clone(),
             node: node.clone(),

@@ -271,10 +271,13 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
             true => "add a host",
             false => "add a host or a witness",
         };
+        let survives = match voters.len() - needed {
+            0 => "stops if any one of them fails".to_owned(),
+            count => format!("survives the failure of only {count}"),
+        };
         warnings.push(format!(
-            "{} voting hosts tolerate no more failures than {}: to tolerate another one, {remedy}",
-            voters.len(),
-            voters.len() - 1
+            "with {} voting hosts, the cluster {survives}. For a safer majority, {remedy}",
+            voters.len()
         ));
     }
     let lease_ms = status.freeze_after_ms as f64;
@@ -358,8 +361,8 @@ mod tests {
         check(
             &[true, true],
             true,
-            &["2 of 2 voters are reachable", "2 voting hosts tolerate"],
+            &["2 of 2 voters are reachable", "stops if any one of them fails"],
         );
-        check(&[true; 4], true, &["4 voting hosts tolerate no more failures than 3"]);
+        check(&[true; 4], true, &["survives the failure of only 1"]);
     }
 }

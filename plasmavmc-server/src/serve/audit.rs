@@ -124,6 +124,7 @@ impl Drop for AuditedCall {
 pub fn is_audited(needs: RequiredAccess, path: &str) -> bool {
     match path.rsplit('/').next().unwrap_or_default() {
         "ListUsers" | "GetAlerts" | "GetCertificate" | "GetOidc" | "BeginOidcLogin" | "PreviewVmUpdate" => false,
+        "GetPendingChanges" | "PlanEnvironmentFile" | "CheckHost" => false,
         "SetPassword" | "SetTotp" | "CreateLoginLink" | "LogOut" | "CreateApiToken" | "DeleteApiToken" => true,
         _ => needs != RequiredAccess::Role(Role::Viewer) && path.starts_with("/plasmavmc."),
     }

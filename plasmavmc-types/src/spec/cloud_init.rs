@@ -39,7 +39,7 @@ fn check_password_hash(text: &str) -> Option<String> {
     let is_hash = text.starts_with('$') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
     let problem = "is not a password hash: expected the output of `openssl passwd -6` or `mkpasswd`, which \
          begins with a dollar sign";
-    (!is_hash || text.len() > 512).then(|| problem.to_owned())
+    (!is_hash && text != PasswordHash::NONE || text.len() > 512).then(|| problem.to_owned())
 }
 
 checked_text!(
@@ -57,6 +57,9 @@ pub struct PasswordHash(String);
 checked_newtype!(PasswordHash(String), new);
 
 impl PasswordHash {
+    /// No password has this hash. An update removes a password with it.
+    pub const NONE: &str = "*";
+
     pub fn new(text: impl Into<String>) -> Result<Self, crate::ValidationError> {
         let text = text.into();
         match check_password_hash(&text) {

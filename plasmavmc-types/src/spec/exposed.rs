@@ -42,7 +42,7 @@ pub(super) fn validate_ports(ports: &[ExposedPort], checks: &mut Validator) {
         if let Some((port, purpose)) = RESERVED_PORTS.iter().find(|(port, _)| exposed.port.get() == *port) {
             checks.reject(
                 field(index),
-                format!("is {port}, which is reserved for {purpose}: choose another port, such as 20{port}"),
+                format!("is {port}, which the hosts use for {purpose}: choose another port, such as 20{port}"),
             );
         }
     }

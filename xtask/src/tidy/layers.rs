@@ -24,6 +24,7 @@ struct Layer {
 }
 
 const TYPES: &str = "plasmavmc-types";
+const ENVFILE: &str = "plasmavmc-envfile";
 const SANDBOX: &str = "plasmavmc-sandbox";
 const BACKUP_PROTOCOL: &str = "plasmavmc-backup-protocol";
 const EVERYTHING_BELOW_SERVER: &[&str] = &[
@@ -141,6 +142,12 @@ const LAYERS: &[Layer] = &[
         never: STORES,
     },
     Layer {
+        name: ENVFILE,
+        workspace: &[TYPES, "plasmavmc-proto", "plasmavmc-json"],
+        external: Some(&["prost", "saphyr-parser", "serde_yaml_ng"]),
+        never: STORES,
+    },
+    Layer {
         name: "plasmavmc-web",
         workspace: &[],
         external: Some(&["flate2"]),
@@ -160,7 +167,13 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-cli",
-        workspace: &["plasmavmc-proto", "plasmavmc-json", "plasmavmc-identity", TYPES],
+        workspace: &[
+            "plasmavmc-proto",
+            "plasmavmc-json",
+            "plasmavmc-identity",
+            ENVFILE,
+            TYPES,
+        ],
         external: None,
         never: STORES,
     },
@@ -185,6 +198,7 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-proto",
             "plasmavmc-store",
             "plasmavmc-identity",
+            ENVFILE,
         ],
         external: None,
         // Converts, asks core, and commits or forwards. It touches no QEMU, pool or repository.

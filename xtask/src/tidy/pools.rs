@@ -26,6 +26,7 @@ const EXEMPT: &[&str] = &[
     "host/src/agent/inventory.rs",
     "host/src/agent/vms/observe.rs",
     "host/src/devices/",
+    "host/src/node/details.rs",
     "host/src/node/history.rs",
     "host/src/node/power.rs",
     "host/src/node/report.rs",

@@ -65,7 +65,7 @@ impl GuestPatcher<'_> {
                         return Ok(reason);
                     }
                     if !self.inspect_when_idle(busy_timeout).await?.0.has_package_manager {
-                        return Ok("not supported: requires systemd and apt or dnf".to_owned());
+                        return Ok("skipped: updates need a guest with systemd, and apt or dnf".to_owned());
                     }
                     self.run_stage("refresh", "refreshing the package lists").await?;
                 }

@@ -13,11 +13,11 @@ use prost::Message;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::environments::source_map::SourceMap;
-use crate::environments::yaml::SourceLocation;
 use crate::environments::{check_required_flags, command_line, with_source_locations};
 use crate::failure::{ExitKind, Failure};
 use crate::fake::{FakeServer, single_response};
+use plasmavmc_envfile::source_map::SourceMap;
+use plasmavmc_envfile::yaml::SourceLocation;
 
 const FILE: &str = "environment: shop\nvms: {web: {vcpus: 1, memory_mb: 1G}}\n";
 

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use plasmavmc_proto::api::DeclaredEnvironment;
 use serde_json::Value as Json;
 
-use crate::environments::files::{ParsedFiles, read_all};
+use crate::environments::files::read_all;
 use crate::environments::format_errors;
-use crate::environments::read::{ParsedEnvironment, parse_environment};
 use crate::environments::schema::schema;
-use crate::environments::yaml::parse;
+use plasmavmc_envfile::read::ParsedFiles;
+use plasmavmc_envfile::read::{ParsedEnvironment, parse_environment};
+use plasmavmc_envfile::yaml::parse;
 
 fn read(text: &str) -> Result<ParsedEnvironment, String> {
     let included = |name: &str| Ok::<_, String>(format!("text of {name}"));

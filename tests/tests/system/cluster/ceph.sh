@@ -39,7 +39,7 @@ bad_input() {
     has word
 
     MONITORS=10.77.0.99 refuses 'cannot be changed' add_ceph_pool fast
-    says '# pool fast is not included' plasmavmc export
+    plasmavmc export >all.yaml; says 'pool: vms' cat all.yaml; says 'nothing to do' plasmavmc diff -f all.yaml
 
     plasmavmc vm delete db --force; soon is_empty
     import_image --pool fast; soon says '^image-[0-9a-f]*$' rbd ls vms

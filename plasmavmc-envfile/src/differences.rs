@@ -3,10 +3,8 @@
 
 use std::fmt;
 
-use plasmavmc_json::{ApiMessage, Node, descriptor, explicit_fields, to_node};
-
-use crate::parse::format_size_mb;
-use crate::show::printable_text;
+use plasmavmc_json::size::format_size_mb;
+use plasmavmc_json::{ApiMessage, Node, descriptor, explicit_fields, printable_text, to_node};
 
 /// Longer texts, such as scripts, are not shown.
 const MAX_TEXT_LEN: usize = 60;
@@ -14,7 +12,16 @@ const MAX_TEXT_LEN: usize = 60;
 pub struct Difference {
     /// Its path, as the server has it.
     pub field: String,
-    text: String,
+    /// Such as `1G -> 2G`.
+    pub text: String,
+}
+
+impl Difference {
+    /// Whether the field is at this path, inside it or around it. The server names a field, or the device that it belongs to.
+    pub fn concerns(&self, path: &str) -> bool {
+        let is_whole = |rest: &str| rest.is_empty() || rest.starts_with(['.', '[']);
+        self.field.strip_prefix(path).is_some_and(is_whole) || path.strip_prefix(&self.field).is_some_and(is_whole)
+    }
 }
 
 impl fmt::Display for Difference {

@@ -3,20 +3,22 @@
 //! A VM's own fields override those of its template, which override the defaults of its file. Disks, network cards and
 //! scripts are merged by name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
 
 use plasmavmc_json::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_with_all_errors, with_suggestion};
 use plasmavmc_proto::api::{
     Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, Device, GuestScript, Network,
     PoolDefinition, PullImageRequest, VmDefaults,
 };
+use prost::Message;
 
 use super::check;
-use super::files::ParsedFiles;
 use super::source_map::SourceMap;
-use super::yaml::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
-use crate::parse::{DiskArg, format_of_file};
-use crate::vms::{apply_defaults, general_defaults};
+use super::yaml::{self, MAX_BYTES, SourceError, SourceLocation, TOO_LARGE, TreeEntry, TreeValue, YamlTree};
+use crate::image_files::format_of_file;
+use crate::new_vm::{apply_defaults, complete_disk, general_defaults};
 
 const SECTIONS: [&str; 8] = [
     "environment",
@@ -45,6 +47,44 @@ const EXCLUSIVE_FIELDS: [&[&str]; 2] = [&["named", "bridge", "user"], &["volume"
 /// A map whose keys the user chooses.
 const LABELS_FIELD: &str = "labels";
 const MAX_VM_COUNT: u64 = 100;
+const MAX_NAME_BYTES: usize = 200;
+/// Servers accept requests of 1 MiB, and there is more in one than the environment.
+const MAX_ENVIRONMENT_BYTES: usize = 1000 * 1024;
+/// What each VM and each error is charged, which also limits their number.
+const ITEM_BYTES: usize = 8192;
+
+/// The contents of all files, and the environment's default name if none of them sets one.
+#[derive(Debug, Clone)]
+pub struct ParsedFiles {
+    pub documents: Vec<YamlTree>,
+    pub errors: Vec<SourceError>,
+    pub default_name: Option<String>,
+}
+
+impl ParsedFiles {
+    pub fn new(default_name: Option<String>) -> Self {
+        Self {
+            documents: Vec::new(),
+            errors: Vec::new(),
+            default_name,
+        }
+    }
+
+    /// `included` returns the text of a file that is named with `!file`.
+    pub fn add_file(&mut self, file: Arc<str>, text: &str, included: &dyn Fn(&str) -> Result<String, String>) {
+        match yaml::parse(&file, text, included) {
+            Ok(documents) if documents.iter().all(YamlTree::is_null) => self.errors.push(SourceError {
+                at: SourceLocation { file, line: 1 },
+                field: String::new(),
+                problem: "the file is empty; add a section such as vms: {web: {...}}".to_owned(),
+            }),
+            Ok(documents) => self
+                .documents
+                .extend(documents.into_iter().filter(|tree| !tree.is_null())),
+            Err(mistakes) => self.errors.extend(mistakes),
+        }
+    }
+}
 
 /// An environment, and where each part of it is written.
 #[derive(Debug)]
@@ -56,11 +96,39 @@ pub struct ParsedEnvironment {
     pub source_map: SourceMap,
 }
 
-/// The defaults for VMs by their [`boot_image`], where they differ from the general ones.
+impl ParsedEnvironment {
+    /// The images whose defaults a second reading needs.
+    pub fn boot_images(&self) -> BTreeSet<String> {
+        let vms = self.environment.vms.iter().filter_map(|declared| declared.vm.as_ref());
+        vms.filter_map(boot_image).collect()
+    }
+
+    /// Why it cannot be sent with these options.
+    pub fn check_use(&self, prunes: bool) -> Result<(), String> {
+        let size = self.environment.encoded_len();
+        if size > MAX_ENVIRONMENT_BYTES {
+            return Err(format!(
+                "the environment is {} KiB including embedded text, but the limit is {} KiB: split it into several environments",
+                size / 1024,
+                MAX_ENVIRONMENT_BYTES / 1024
+            ));
+        }
+        if prunes && !self.is_named {
+            return Err(format!(
+                "pruning would also delete objects created by other files with the same name: set the environment name in \
+                 the file, with environment: {}",
+                self.environment.name
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The defaults for VMs by the image that they boot from, where they differ from the general ones.
 pub type ImageDefaults = BTreeMap<String, VmDefaults>;
 
 /// The image or ISO that a VM boots from.
-pub fn boot_image(vm: &CreateVmRequest) -> Option<String> {
+fn boot_image(vm: &CreateVmRequest) -> Option<String> {
     let mut images = vm
         .disks
         .iter()
@@ -81,6 +149,7 @@ pub fn parse_with_defaults(
         defaults,
         errors: source.errors,
         source_map: SourceMap::default(),
+        bytes: 0,
     };
     let first = source.documents.first().map(|document| document.at.clone());
     let mut sections = Sections::default();
@@ -93,6 +162,11 @@ pub fn parse_with_defaults(
         reader.add_error(at, "", "the environment has no name; add environment: NAME");
     }
     let environment = reader.read_environment(name.unwrap_or_default(), sections);
+    if let Some(at) = first.filter(|_| reader.bytes > MAX_BYTES) {
+        let (field, problem) = (String::new(), TOO_LARGE.to_owned());
+        reader.errors.insert(0, SourceError { at, field, problem });
+        return Err(reader.errors);
+    }
     let found = check::validate(&environment);
     for (path, problem) in found.errors {
         reader.add_error_at_path(&path, problem);
@@ -124,23 +198,31 @@ struct Sections {
     networks: Vec<TreeEntry>,
     vms: Vec<TreeEntry>,
     /// By the name of the VM: the defaults of its file.
-    defaults: BTreeMap<String, YamlTree>,
+    defaults: BTreeMap<String, Rc<YamlTree>>,
 }
 
 struct EnvironmentReader {
     defaults: ImageDefaults,
     errors: Vec<SourceError>,
     source_map: SourceMap,
+    /// About how much memory the files have unfolded to.
+    bytes: usize,
 }
 
 impl EnvironmentReader {
+    /// Returns whether there is room for so many more bytes.
+    fn charge(&mut self, bytes: usize) -> bool {
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.bytes <= MAX_BYTES
+    }
+
     /// Several VMs can have the same mistake, from a template or an alias.
     fn add_error(&mut self, at: &SourceLocation, field: &str, problem: impl Into<String>) {
         let problem = problem.into();
         let last = |field: &str| field.rsplit('.').next().map(str::to_owned);
         let is_known =
             |known: &SourceError| known.at == *at && known.problem == problem && last(&known.field) == last(field);
-        if !self.errors.iter().any(is_known) {
+        if !self.errors.iter().any(is_known) && self.charge(ITEM_BYTES + field.len() + problem.len()) {
             self.errors.push(SourceError {
                 at: at.clone(),
                 field: field.to_owned(),
@@ -164,7 +246,7 @@ impl EnvironmentReader {
             return;
         };
         let defaults = entries.iter().find(|entry| entry.name == "defaults");
-        let defaults = defaults.map(|entry| self.key_lists_by_name(entry.tree.clone(), "defaults"));
+        let defaults = defaults.map(|entry| Rc::new(self.key_lists_by_name(entry.tree.clone(), "defaults")));
         if let Some(defaults) = &defaults {
             self.read_create_request(defaults, "defaults", "defaults");
         }
@@ -221,6 +303,10 @@ impl EnvironmentReader {
                 Some(first) => {
                     let problem = format!("is declared twice, first in {}", first.at);
                     self.add_error(&entry.at, &field, problem);
+                }
+                // A name is copied into paths and messages.
+                None if entry.name.len() > MAX_NAME_BYTES => {
+                    self.add_error(&entry.at, section, "has a name that is too long")
                 }
                 None if matches!(section, "vms" | "templates") => known.push(TreeEntry {
                     tree: self.key_lists_by_name(entry.tree, &field),
@@ -328,7 +414,12 @@ impl EnvironmentReader {
         let mut instances = BTreeMap::new();
         for entry in &sections.vms {
             let tree = self.merged_vm(entry, &sections);
-            let names = match self.read_vm_count(&tree, &entry.name) {
+            let count = self.read_vm_count(&tree, &entry.name);
+            let copies = count.unwrap_or(1).max(1) as usize;
+            if !self.charge((ITEM_BYTES + entry.name.len() + tree.bytes()) * copies) {
+                return environment;
+            }
+            let names = match count {
                 None => vec![entry.name.clone()],
                 Some(count) => {
                     let names: Vec<String> = (1..=count).map(|number| format!("{}-{number}", entry.name)).collect();
@@ -342,7 +433,7 @@ impl EnvironmentReader {
             }
         }
         for vm in environment.vms.iter_mut().filter_map(|declared| declared.vm.as_mut()) {
-            expand_references(vm, &instances);
+            expand_references(vm, &instances, self);
         }
         environment
     }
@@ -375,7 +466,10 @@ impl EnvironmentReader {
         } else {
             entry.tree.clone()
         };
-        let mut tree = sections.defaults.get(&entry.name).cloned().unwrap_or(empty);
+        let mut tree = sections
+            .defaults
+            .get(&entry.name)
+            .map_or(empty, |it| YamlTree::clone(it));
         let template = own.get("template").or(tree.get("template"));
         if let Some(template) = template.filter(|tree| !tree.is_null()).cloned() {
             let name = template.text().unwrap_or_default();
@@ -435,7 +529,7 @@ impl EnvironmentReader {
         vm.name = name;
         let disks = std::mem::take(&mut vm.disks).into_iter().enumerate();
         vm.disks = disks
-            .map(|(index, disk)| DiskArg::from_disk(disk).into_disk(&vm.name, index, None))
+            .map(|(index, disk)| complete_disk(disk, &vm.name, index, None))
             .collect();
         let has_image = vm.disks.iter().any(|disk| !disk.image.is_empty());
         // As `vm create` does for --image and --iso.
@@ -469,6 +563,11 @@ impl EnvironmentReader {
         path: &str,
         field: &str,
     ) -> Option<(CreateVmRequest, Vec<GuestScript>)> {
+        // Each of its entries is recorded with both paths.
+        let entries: usize = tree.entries().iter().map(|it| 1 + it.tree.entries().len()).sum();
+        if !self.charge((path.len() + field.len()) * entries) {
+            return None;
+        }
         self.source_map.record_location(path, &tree.at, field);
         let TreeValue::Map(entries) = &tree.value else {
             if !tree.is_null() {
@@ -553,6 +652,9 @@ impl EnvironmentReader {
     }
 
     fn tree_to_node(&mut self, tree: &YamlTree, at: &SourceLocation, path: &str, field: &str) -> Node {
+        if !self.charge(path.len() + field.len()) {
+            return Node::Null;
+        }
         self.source_map.record_location(path, at, field);
         match &tree.value {
             TreeValue::Leaf(node) => node.clone(),
@@ -656,10 +758,15 @@ fn merge_trees(name: &str, base: YamlTree, top: YamlTree) -> YamlTree {
 
 /// A reference to a VM with `count` covers all its instances. From one of these instances, it covers only the earlier
 /// ones: the first could not refer to VMs that do not exist yet.
-fn expand_references(vm: &mut CreateVmRequest, instances: &BTreeMap<String, Vec<String>>) {
+fn expand_references(
+    vm: &mut CreateVmRequest,
+    instances: &BTreeMap<String, Vec<String>>,
+    reader: &mut EnvironmentReader,
+) {
     let own = vm.name.clone();
-    let named = |name: &String| -> Vec<String> {
+    let mut named = |name: &String| -> Vec<String> {
         match instances.get(name) {
+            Some(instances) if !reader.charge(instances.len() * (name.len() + 64)) => Vec::new(),
             Some(instances) => instances.iter().take_while(|copy| **copy != own).cloned().collect(),
             None => vec![name.clone()],
         }
@@ -671,7 +778,7 @@ fn expand_references(vm: &mut CreateVmRequest, instances: &BTreeMap<String, Vec<
     });
     vm.depends_on = dependencies.collect();
     for names in vm.affinity.iter_mut().flat_map(vm_references) {
-        *names = names.iter().flat_map(&named).collect();
+        *names = names.iter().flat_map(&mut named).collect();
     }
 }
 
@@ -684,3 +791,6 @@ pub fn vm_references(affinity: &mut Affinity) -> [&mut Vec<String>; 4] {
         &mut affinity.prefer_together_with,
     ]
 }
+
+#[cfg(test)]
+mod tests;

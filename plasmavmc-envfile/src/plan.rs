@@ -1,12 +1,12 @@
 //! Shows a plan: what changes, from which value to which, and when it takes effect.
 
+use plasmavmc_json::printable_text;
+use plasmavmc_json::size::format_size_mb;
 use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{EnvironmentPlan, PlannedChange, VmSpec};
 
 use super::defaults::strip_defaults;
 use super::differences::{Difference, describe_new_object, differences};
-use crate::parse::format_size_mb;
-use crate::show::printable_text;
 
 pub fn plan_text(plan: &EnvironmentPlan) -> String {
     let mut lines: Vec<String> = plan.changes.iter().flat_map(change_lines).collect();
@@ -71,7 +71,7 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
     let sparse = |spec: &Option<VmSpec>| spec.as_ref().map(strip_defaults);
     if change.action() == Action::Update || change.action() == Action::Rebuild {
         let vm = differences(sparse(&change.vm_before).as_ref(), sparse(&change.vm_after).as_ref());
-        let is_known = |difference: &Difference| needs_restart(&difference.field, &change.at_next_start);
+        let is_known = |difference: &Difference| change.at_next_start.iter().any(|path| difference.concerns(path));
         lines.extend(vm.iter().map(|difference| {
             let when = match change.action() {
                 Action::Update if !is_known(difference) => "  immediately",
@@ -92,16 +92,6 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
         lines.extend(contents.iter().map(|content| format!("    {content}")));
     }
     lines
-}
-
-/// The server names a field, or the device that it belongs to.
-fn needs_restart(field: &str, waiting: &[String]) -> bool {
-    waiting.iter().any(|waiting| {
-        let inner = field.strip_prefix(waiting.as_str());
-        let outer = waiting.strip_prefix(field);
-        let is_whole = |rest: &str| rest.is_empty() || rest.starts_with(['.', '[']);
-        inner.is_some_and(is_whole) || outer.is_some_and(is_whole)
-    })
 }
 
 #[cfg(test)]
@@ -195,7 +185,7 @@ mod tests {
 
     /// As servers send it: with all defaults.
     fn complete(spec: VmSpec) -> VmSpec {
-        let vm = plasmavmc_types::VmId::from_uuid(uuid::Uuid::from_u128(7));
+        let vm: plasmavmc_types::VmId = "00000000-0000-0000-0000-000000000007".parse().unwrap();
         let mac = || plasmavmc_types::MacAddress::new([0x52, 0x54, 0, 0, 0, 1]).unwrap();
         let needed = spec.depends_on.clone();
         let spec = plasmavmc_proto::convert::spec::spec_from_api(spec, |_| Some(vm), mac).unwrap();

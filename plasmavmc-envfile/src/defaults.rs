@@ -36,7 +36,7 @@ fn minimal_spec() -> VmSpec {
         memory_mb: 1024,
         disks: vec![Disk {
             name: "root".to_owned(),
-            location: Some(crate::parse::volume_location("default", "a-root")),
+            location: Some(crate::new_vm::volume_location("default", "a-root")),
             size_mb: 1024,
             ..Disk::default()
         }],

@@ -7,6 +7,8 @@ use plasmavmc_proto::api::{CreateVmRequest, DeclaredEnvironment, nic};
 /// The cloud-init keys for plain-text passwords.
 const PLAIN_PASSWORD_KEYS: [&str; 3] = ["password:", "chpasswd:", "plain_text_passwd:"];
 
+const MAX_DUPLICATES: usize = 100;
+
 /// The path in the message, and what is wrong there.
 type FieldIssue = (String, String);
 
@@ -33,6 +35,9 @@ fn find_duplicates(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
     let mut known: BTreeMap<String, &str> = BTreeMap::new();
     let mut findings = Vec::new();
     for (index, vm) in vms.iter().enumerate() {
+        if findings.len() >= MAX_DUPLICATES {
+            break;
+        }
         let mut given = vec![("name".to_owned(), format!("name {}", vm.name))];
         if vm.vmid != 0 {
             given.push(("vmid".to_owned(), format!("vmid {}", vm.vmid)));
@@ -67,22 +72,31 @@ fn find_duplicates(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
 
 /// VMs that wait for each other would never start.
 fn find_dependency_cycle(vms: &[&CreateVmRequest]) -> Option<FieldIssue> {
-    let mut left: Vec<usize> = (0..vms.len()).collect();
-    let next = |from: usize, left: &[usize]| {
-        let mut needed = vms[from].depends_on.iter();
-        needed.find_map(|needed| left.iter().copied().find(|other| vms[*other].name == needed.vm))
-    };
-    // VMs that depend on none of the remaining ones are not in a cycle.
-    loop {
-        let waiting: Vec<usize> = left.iter().copied().filter(|vm| next(*vm, &left).is_some()).collect();
-        if waiting.len() == left.len() {
-            break;
-        }
-        left = waiting;
+    let indices = BTreeMap::from_iter(
+        vms.iter()
+            .enumerate()
+            .rev()
+            .map(|(index, vm)| (vm.name.as_str(), index)),
+    );
+    let needs =
+        |vm: &&CreateVmRequest| Vec::from_iter(vm.depends_on.iter().filter_map(|it| indices.get(&*it.vm).copied()));
+    let needs = Vec::from_iter(vms.iter().map(needs));
+    let mut needed_by = vec![Vec::new(); vms.len()];
+    for (vm, others) in needs.iter().enumerate() {
+        others.iter().for_each(|other| needed_by[*other].push(vm));
     }
-    let mut path = vec![*left.first()?];
+    // VMs that depend on none of the remaining ones are not in a cycle.
+    let mut waits_for = Vec::from_iter(needs.iter().map(Vec::len));
+    let mut free = Vec::from_iter((0..vms.len()).filter(|vm| waits_for[*vm] == 0));
+    while let Some(vm) = free.pop() {
+        for waiting in &needed_by[vm] {
+            waits_for[*waiting] -= 1;
+            free.extend((waits_for[*waiting] == 0).then_some(*waiting));
+        }
+    }
+    let mut path = vec![waits_for.iter().position(|count| *count > 0)?];
     loop {
-        let after = next(*path.last()?, &left)?;
+        let after = *needs[*path.last()?].iter().find(|other| waits_for[**other] > 0)?;
         if let Some(begin) = path.iter().position(|vm| *vm == after) {
             let names = path[begin..].iter().chain([&after]).map(|vm| vms[*vm].name.as_str());
             let names: Vec<&str> = names.collect();

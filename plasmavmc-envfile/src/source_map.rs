@@ -36,6 +36,14 @@ impl SourceMap {
 
     /// Formats a server's field error with its file and line. Also returns the location, for sorting.
     pub fn format_violation(&self, field: &str, problem: &str) -> (Option<SourceLocation>, String) {
+        match self.locate_violation(field, problem) {
+            (Some(at), text) => (Some(at.clone()), format!("{at}: {text}")),
+            unknown => unknown,
+        }
+    }
+
+    /// The place of a server's field error, and its text in the words of the file.
+    pub fn locate_violation(&self, field: &str, problem: &str) -> (Option<SourceLocation>, String) {
         let path = self.field_path_in_file(&field.replace("].vm.", "]."));
         let problem = FILE_SYNTAX_HINTS
             .iter()
@@ -50,7 +58,7 @@ impl SourceMap {
         let allowed = allowed.map(|rest| rest.strip_prefix(" MiB").unwrap_or(rest));
         let allowed = allowed.filter(|rest| rest.starts_with(',') && !self.0.contains_key(&path));
         let problem = allowed.map_or_else(|| problem.clone(), |allowed| format!("is missing{allowed}"));
-        (Some(at.clone()), format!("{at}: {name} {problem}"))
+        (Some(at.clone()), format!("{name} {problem}"))
     }
 
     /// Servers report a card's `network`, which in a file is one of several alternative fields.

@@ -12,7 +12,10 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
 /// Far more than any file needs that describes VMs.
 const MAX_DEPTH: usize = 50;
-const MAX_VALUES: usize = 200_000;
+/// The memory that a file may unfold to, through aliases, templates and `count`.
+pub(crate) const MAX_BYTES: usize = 32 << 20;
+const VALUE_BYTES: usize = 160;
+pub(crate) const TOO_LARGE: &str = "the file is too large or too deeply nested";
 /// The longest text that can be a number.
 const MAX_NUMBER_LEN: usize = 40;
 
@@ -110,12 +113,23 @@ impl YamlTree {
         }
     }
 
-    fn node_count(&self) -> usize {
-        match &self.value {
-            TreeValue::Leaf(_) => 1,
-            TreeValue::List(items) => 1 + items.iter().map(YamlTree::node_count).sum::<usize>(),
-            TreeValue::Map(entries) => 1 + entries.iter().map(|entry| entry.tree.node_count()).sum::<usize>(),
-        }
+    /// About how much memory a copy takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let inner = match &self.value {
+            TreeValue::Leaf(_) => self.text().map_or(0, str::len),
+            TreeValue::List(items) => items.iter().map(YamlTree::bytes).sum(),
+            TreeValue::Map(entries) => entries.iter().map(|entry| entry.name.len() + entry.tree.bytes()).sum(),
+        };
+        VALUE_BYTES + inner
+    }
+
+    fn depth(&self) -> usize {
+        let inner = match &self.value {
+            TreeValue::Leaf(_) => None,
+            TreeValue::List(items) => items.iter().map(YamlTree::depth).max(),
+            TreeValue::Map(entries) => entries.iter().map(|entry| entry.tree.depth()).max(),
+        };
+        inner.map_or(0, |depth| depth + 1)
     }
 }
 
@@ -132,7 +146,7 @@ pub fn parse(
         anchors: BTreeMap::new(),
         documents: Vec::new(),
         errors: Vec::new(),
-        count: 0,
+        bytes: 0,
     };
     let mut parser = Parser::new_from_str(text);
     while let Some(next) = parser.next_event() {
@@ -144,9 +158,9 @@ pub fn parse(
                 break;
             }
         }
-        if builder.open.len() > MAX_DEPTH || builder.count > MAX_VALUES {
+        if builder.open.len() > MAX_DEPTH || builder.bytes > MAX_BYTES {
             let line = builder.open.last().map_or(1, |open| open.at.line);
-            builder.add_error(line, "the file is too large or too deeply nested");
+            builder.add_error(line, TOO_LARGE);
             break;
         }
     }
@@ -181,7 +195,7 @@ struct TreeBuilder<'a> {
     anchors: BTreeMap<usize, YamlTree>,
     documents: Vec<YamlTree>,
     errors: Vec<SourceError>,
-    count: usize,
+    bytes: usize,
 }
 
 impl TreeBuilder<'_> {
@@ -193,16 +207,17 @@ impl TreeBuilder<'_> {
     }
 
     fn add_error(&mut self, line: usize, problem: impl Into<String>) {
-        let at = self.location(line);
+        let (at, problem) = (self.location(line), problem.into());
+        self.bytes += problem.len();
         self.errors.push(SourceError {
             at,
             field: String::new(),
-            problem: problem.into(),
+            problem,
         });
     }
 
     fn handle_event(&mut self, event: Event<'_>, line: usize) {
-        self.count += 1;
+        self.bytes += VALUE_BYTES;
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let node = self.parse_scalar(&text, style, tag.as_deref(), line);
@@ -225,8 +240,9 @@ impl TreeBuilder<'_> {
             }
             Event::SequenceEnd | Event::MappingEnd => self.close_collection(),
             Event::Alias(anchor) => match self.anchors.get(&anchor).cloned() {
+                Some(tree) if self.open.len() + tree.depth() > MAX_DEPTH => self.bytes = MAX_BYTES + 1,
                 Some(tree) => {
-                    self.count += tree.node_count();
+                    self.bytes += tree.bytes();
                     self.insert_value(tree, 0);
                 }
                 None => self.add_error(line, "recursive alias: it is inside the value that it refers to"),
@@ -298,6 +314,7 @@ impl TreeBuilder<'_> {
     /// Puts a complete value where it belongs: it can be the name of the next field.
     fn insert_value(&mut self, tree: YamlTree, anchor: usize) {
         if anchor > 0 {
+            self.bytes += tree.bytes();
             self.anchors.insert(anchor, tree.clone());
         }
         match self.open.last_mut().map(|open| &mut open.content) {
@@ -421,7 +438,10 @@ mod tests {
         let lines = (1..30).map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}, *a{0}]\n", n - 1));
         let text = format!("a0: &a0 x\n{}", lines.collect::<String>());
         let nested = format!("{}{}", "[".repeat(60), "]".repeat(60));
-        for text in [text, nested] {
+        let chain = (1..60).map(|n| format!("a{n}: &a{n} [*a{}]\n", n - 1));
+        let chain = format!("a0: &a0 x\n{}", chain.collect::<String>());
+        let long = format!("a: &a {}\nb: [{}]", "x".repeat(30_000), ["*a"; 2000].join(","));
+        for text in [text, nested, chain, long] {
             assert!(check(&text).contains("the file is too large or too deeply nested"));
         }
     }
