@@ -177,6 +177,10 @@ impl wire::provider_server::Provider for Plugin {
             match prior.is_null() || config.is_null() {
                 true => Ok(Change {
                     planned: plan::without_preview(&resource.attributes(), &config),
+                    warning: match config.is_null() {
+                        true => None,
+                        false => resource.check_new(client, &config)?,
+                    },
                     ..Change::default()
                 }),
                 false => resource.plan(client, &prior, &config),

@@ -29,6 +29,10 @@ pub trait Resource: Sync {
     /// `None` if it no longer exists. What the cluster does not show stays as in `state`.
     fn read(&self, client: &Client, state: &Value) -> Result<Option<Value>, Error>;
     fn plan(&self, client: &Client, prior: &Value, config: &Value) -> Result<Change, Error>;
+    /// A warning for the plan of a new object.
+    fn check_new(&self, _client: &Client, _config: &Value) -> Result<Option<String>, Error> {
+        Ok(None)
+    }
     /// Sets `id` as soon as the object exists, so that it is not forgotten if a later step fails.
     fn create(&self, client: &Client, config: &Value, id: &mut Value) -> Result<(), Error>;
     fn update(&self, client: &Client, prior: &Value, config: &Value) -> Result<(), Error>;

@@ -18,7 +18,13 @@ const OBSERVED: [&str; 4] = ["host", "state", "guest_addresses", "generation"];
 /// The attributes that are no part of the specification, with their defaults.
 const SWITCHES: [(&str, bool); 2] = [("power_on", true), ("restart_to_apply", false)];
 
+const NO_PASSWORD: &str = "*";
+
 pub struct Vm;
+
+fn password(values: &Value) -> &str {
+    text(&values["cloud_init"]["password_hash"])
+}
 
 fn attribute_name(field: &str) -> &str {
     if field == DEPENDS_ON.0 { DEPENDS_ON.1 } else { field }
@@ -56,6 +62,10 @@ fn updated_spec(client: &Client, prior: &Value, config: &Value) -> Result<Value,
         cloud_init
             .entry("ssh_keys")
             .or_insert_with(|| prior["cloud_init"]["ssh_keys"].clone());
+        // The cluster keeps a password that an update leaves out.
+        if password(config).is_empty() && !password(prior).is_empty() {
+            cloud_init.insert("password_hash".to_owned(), NO_PASSWORD.into());
+        }
     }
     let limits = client.call("GET", "/whoami", &Value::Null)?["only"].take();
     if let Some(key) = limits["key"].as_str().filter(|key| spec["labels"][key].is_null()) {
@@ -72,10 +82,7 @@ fn with_spec(state: &Value, spec: &Value) -> Value {
         next[name] = plan::in_order_of(&state[name], value.clone());
     }
     if let Some(cloud_init) = next["cloud_init"].as_object_mut() {
-        cloud_init.insert(
-            "password_hash".to_owned(),
-            text(&state["cloud_init"]["password_hash"]).into(),
-        );
+        cloud_init.insert("password_hash".to_owned(), password(state).into());
     }
     next
 }
@@ -150,7 +157,10 @@ impl Resource for Vm {
                 if preview["has_changes"] == false && own.is_empty() && ["disks", "nics"].into_iter().all(is_in_order) {
                     return Ok(unchanged());
                 }
-                let next = crate::schema::conform(&attributes, &with_spec(prior, &preview["spec"]));
+                let mut next = crate::schema::conform(&attributes, &with_spec(prior, &preview["spec"]));
+                if next["cloud_init"].is_object() {
+                    next["cloud_init"]["password_hash"] = password(&config).into();
+                }
                 let warning = restart_warning(&preview, &config);
                 (plan::with_preview(&attributes, &config, prior, &next), warning)
             }
@@ -158,7 +168,12 @@ impl Resource for Vm {
             // A viewer has no preview.
             Err(Error::Refused { status: 403, .. }) if given == *prior => return Ok(unchanged()),
             // The same apply may create the network or the image that is missing now.
-            Err(error @ Error::Refused { status: 400..=409, .. }) => {
+            Err(
+                error @ Error::Refused {
+                    status: 400..=409 | 429,
+                    ..
+                },
+            ) => {
                 let warning = format!("As the cluster is now, it would refuse this change: {error}");
                 (plan::without_preview(&attributes, &config), Some(warning))
             }
@@ -168,7 +183,8 @@ impl Resource for Vm {
         (planned["id"], planned["vmid"]) = (prior["id"].clone(), given["vmid"].clone());
         let replaced_for = differing(["vmid"], prior, &planned);
         let mut warnings = removal_warnings(prior, &planned);
-        warnings.extend(warning);
+        warnings.extend(warning.into_iter().chain(login_warning(prior, &planned)));
+        warnings.extend(label_warnings(client, prior, &planned)?);
         if config["restart_to_apply"] == true && awaits_start(&client.call("GET", &path(prior), &Value::Null)?) {
             warnings.push("The VM will be restarted to apply an earlier change.".to_owned());
         }
@@ -177,6 +193,21 @@ impl Resource for Vm {
             replaced_for,
             warning: (!warnings.is_empty()).then(|| warnings.join("\n")),
         })
+    }
+
+    fn check_new(&self, client: &Client, config: &Value) -> Result<Option<String>, Error> {
+        if has_unknown(config) {
+            return Ok(None);
+        }
+        let request = json!({"environment": {"name": "opentofu", "vms": [{"vm": spec_of(config)}]}});
+        match client.call("POST", "/environment-plans", &request) {
+            Err(Error::Refused { reason, message, .. }) if reason == "QUOTA_EXCEEDED" => Ok(Some(format!(
+                "As the cluster is now, it would refuse this VM: {message}"
+            ))),
+            // Other refusals may be about a network or an image that the same apply creates.
+            Err(Error::Refused { .. }) => Ok(None),
+            planned => planned.map(|_| None),
+        }
     }
 
     fn create(&self, client: &Client, config: &Value, id: &mut Value) -> Result<(), Error> {
@@ -240,6 +271,39 @@ fn removal_warnings(prior: &Value, planned: &Value) -> Vec<String> {
             format!("The VM loses its disk {name}, whose volume is kept. A disk with another name starts empty.")
         })
         .collect()
+}
+
+/// cloud-init sets up the login only once.
+fn login_warning(prior: &Value, planned: &Value) -> Option<String> {
+    let differs = |name: &str| prior["cloud_init"][name] != planned["cloud_init"][name];
+    let warning = "A guest that has booted keeps its password and its SSH keys: change them in the guest, too.";
+    (password(prior) != password(planned) || differs("ssh_keys") && !has_unknown(&planned["cloud_init"]["ssh_keys"]))
+        .then(|| warning.to_owned())
+}
+
+/// A user who is limited to a label loses the VM with it.
+fn label_warnings(client: &Client, prior: &Value, planned: &Value) -> Result<Vec<String>, Error> {
+    if prior["labels"] == planned["labels"] || has_unknown(&planned["labels"]) {
+        return Ok(Vec::new());
+    }
+    let users = match client.call("GET", "/users", &Value::Null) {
+        // Only admins see the users.
+        Err(Error::Refused { status: 403, .. }) => return Ok(Vec::new()),
+        listed => listed?,
+    };
+    let warning = |user: &Value| {
+        let (key, value) = (user["only"]["key"].as_str()?, &user["only"]["value"]);
+        (prior["labels"][key] == *value && planned["labels"][key] != *value).then(|| {
+            let (name, value) = (text(&user["name"]), text(value));
+            format!("The user {name} loses this VM, unless its labels keep {key} = \"{value}\".")
+        })
+    };
+    Ok(users["users"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(warning)
+        .collect())
 }
 
 fn awaits_start(vm: &Value) -> bool {

@@ -47,6 +47,7 @@ const CASES: [Case; 6] = [
             "power-cut",
             "failover",
             "change",
+            "truth",
             "conflict",
             "import",
             "destroy",

@@ -49,6 +49,24 @@ END
     mv kept main.tf
 }
 
+truth() {
+    sed -i 's/cloud_init = {}/cloud_init = { password_hash = "$6$a$b" }/' main.tf
+    says '1 changed' apply
+    says 'a.b' plasmavmc kv list /vms/
+    sed -i 's/cloud_init = .*/cloud_init = {}/' main.tf
+    says 'keeps its password' apply
+    refuses '' says '6.a.b' plasmavmc kv list /vms/
+    plan_is_empty
+
+    plasmavmc user add tenant --role operator --only team=a --max-memory 400M >/dev/null
+    plasmavmc vm update shop --label team=a >/dev/null
+    says 'tenant loses this VM' tofu plan -no-color
+    mkdir tenant; cp -r .terraform* tenant
+    { sed '/^resource/,$d' main.tf; echo 'resource "plasmavmc_vm" "big" {'; printf '%s\n' 'name = "big"' 'vcpus = 1' 'memory_mb = 256' '}'; } >tenant/main.tf
+    PLASMAVMC_TOKEN=$(plasmavmc user token create tenant plan --quiet) says 'would refuse this VM' tofu -chdir=tenant plan -no-color
+    says '1 changed' apply
+}
+
 conflict() {
     sed -i 's/= 320/= 384/' main.tf
     tofu plan -out saved >/dev/null
