@@ -30,7 +30,7 @@ const REPORT_FILE: &str = "report.json";
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// Scripts below web/; each gets a new cluster
-    #[arg(default_values = ["tests/tasks.test.mjs", "tests/outage.test.mjs", "tests/certificate.test.mjs"])]
+    #[arg(default_values = ["tests/tasks.test.mjs", "tests/outage.test.mjs", "tests/bad-days.test.mjs", "tests/certificate.test.mjs"])]
     pub scripts: Vec<String>,
 }
 

@@ -41,9 +41,13 @@ export const status = signal<ClusterStatus>();
 const reportedHosts = signal<Host[]>([]);
 export const hosts = computed(() =>
   reportedHosts.value.map((host): Host => {
+    // Without a quorum no heartbeat is stored, so only a call to a host says whether it is there.
+    if (status.value?.hasQuorum === false) {
+      const isThere = status.value.members.some(({ name, isReachable }) => name === host.name && isReachable);
+      if (isThere && host.state === Host_State.WITNESS) return host;
+      return { ...host, state: isThere ? Host_State.STATE_UNSPECIFIED : Host_State.SILENT };
+    }
     if (!status.value || host.state !== Host_State.ALIVE) return host;
-    // Without a quorum no heartbeat is stored, so the last known state of a host says nothing.
-    if (!status.value.hasQuorum) return { ...host, state: Host_State.STATE_UNSPECIFIED };
     // The cluster waits some seconds before it gives a host up. The user need not.
     const { heartbeatMs, tolerance } = status.value;
     const isAway = tolerance?.verdict === Tolerance.VOTERS_OFFLINE && tolerance.hosts.includes(host.name);
@@ -61,13 +65,28 @@ export const isVisible = signal(!document.hidden);
 /** When the last message came. Ages that are computed from it stay current. */
 export const now = signal(Date.now());
 
+export const hasQuorum = computed(() => status.value?.hasQuorum !== false);
+
+const isInMinority = computed(() => {
+  const voters = status.value?.members.filter(({ role }) => role !== 'learner') ?? [];
+  return !hasQuorum.value && 2 * voters.filter(({ isReachable }) => isReachable).length <= voters.length;
+});
+
 const lateHosts = computed(() =>
   hosts.value.flatMap(({ name, state }) => (state === Host_State.SILENT ? [name] : [])).join(),
 );
 
 /** A VM is unreachable as soon as its host is shown as offline. */
-export const asShown = (vm: Vm): Vm =>
-  vm.powerOn && vm.host && lateHosts.value.split(',').includes(vm.host) ? { ...vm, state: Vm_State.UNKNOWN } : vm;
+export function asShown(vm: Vm): Vm {
+  if (!vm.powerOn || !vm.host) return vm;
+  if (lateHosts.value.split(',').includes(vm.host)) return { ...vm, state: Vm_State.UNKNOWN };
+  if (!isInMinority.value || !vm.pid) return vm;
+  // Its host cannot store that it has frozen the VM, nor that it is still there.
+  if (vm.leased)
+    return { ...vm, state: Vm_State.FROZEN, reason: 'it continues when the cluster has its majority again' };
+  const state = vm.qemuState === 'paused' ? Vm_State.PAUSED : Vm_State.RUNNING;
+  return vm.state === Vm_State.UNKNOWN ? { ...vm, state, reason: '' } : vm;
+}
 
 export const isRestoreTest = (vm: Vm) => !!vm.spec?.labels['backup-test'];
 

@@ -87,7 +87,7 @@ export function obstacleOf(vm: Vm): string {
 }
 
 export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
-  if (!state) return ['unknown', 'warn'];
+  if (!state) return ['on, but without a majority', 'warn'];
   if (state === Host_State.WITNESS) return ['witness', 'off'];
   if (state === Host_State.NEW) return ['joining', 'busy'];
   if (mode === Host_Mode.MAINTENANCE) return ['maintenance', 'off'];
@@ -107,6 +107,7 @@ export const labelsOf = (vm: Vm) => Object.entries(vm.spec?.labels ?? {}).map(([
 export function duration(ms: number | bigint): string {
   const seconds = Math.max(0, Math.round(Number(ms) / 1000));
   if (seconds < 120) return `${seconds} s`;
+  if (seconds >= 2 * 86_400) return `${Math.floor(seconds / 86_400)} days`;
   return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${+(seconds / 3600).toFixed(1)} h`;
 }
 

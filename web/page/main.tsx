@@ -1,8 +1,8 @@
 // The frame of the page: what concerns all views, and which view is shown.
-import { effect, signal } from '@preact/signals';
+import { computed, effect, signal } from '@preact/signals';
 import { render } from 'preact';
 import { needsLogin } from './api';
-import { isLoaded, status } from './cluster';
+import { isLoaded, lost, status } from './cluster';
 import { Notices } from './notices';
 import { Dialog, OpenDialog } from './parts/dialog';
 import { Heading } from './parts/show';
@@ -10,11 +10,12 @@ import { route } from './route';
 import { begin, me, obstacle } from './session';
 import './style/index.css';
 import { Backups } from './views/backups';
+import { Files } from './views/files';
+import { Headline } from './views/headline';
 import { Hosts } from './views/hosts';
 import { Images } from './views/images';
 import { Log } from './views/log';
 import { Login } from './views/login';
-import { LostServer } from './views/lost';
 import { Networks } from './views/networks';
 import { NewVm } from './views/new-vm';
 import { Overview } from './views/overview';
@@ -30,6 +31,7 @@ import { VmView } from './views/vm';
 const VIEWS = {
   '': Overview,
   backups: Backups,
+  files: Files,
   hosts: Hosts,
   images: Images,
   log: Log,
@@ -43,6 +45,7 @@ const VIEWS = {
   vms: VmView,
 };
 
+const isStale = computed(() => !!lost.value);
 const isOutdated = signal(false);
 let firstVersion = '';
 effect(() => {
@@ -67,10 +70,10 @@ function Page() {
     );
   }
   return (
-    <div class="frame">
+    <div class={`frame ${isStale.value ? 'stale' : ''}`}>
       <Sidebar />
       <main>
-        <LostServer />
+        <Headline />
         {isOutdated.value && (
           <p class="banner warn" role="status">
             <span>The server version has changed.</span>
@@ -79,7 +82,9 @@ function Page() {
         )}
         <Notices />
         <Uploads />
-        <View />
+        <div class="view">
+          <View />
+        </div>
       </main>
       <OpenDialog />
       {needsLogin.value && (

@@ -49,6 +49,11 @@ export async function visitor(browser, options = {}) {
       await dialog.getByRole('button', { name, exact: true }).click();
       await dialog.waitFor({ state: 'detached' });
     },
+    /** The same in a dialog that destroys data, and so wants a word. */
+    async confirmsWith(word, name) {
+      await page.fills({ [`Type “${word}” to confirm`]: word });
+      await page.confirms(name);
+    },
     async picks(menu, item) {
       await page.presses(menu);
       await page.getByRole('menuitem', { name: item, exact: true }).click();
@@ -67,6 +72,10 @@ export async function visitor(browser, options = {}) {
     },
   });
 }
+
+/** The pictures of the manual are renewed with `PLASMAVMC_SCREENSHOTS=../docs/images`. */
+export const pictures = process.env.PLASMAVMC_SCREENSHOTS ?? lab.directory;
+export const shoot = (page, name) => page.screenshot({ path: `${pictures}/${name}.png` });
 
 /** Checks the view with axe-core, light and dark, and that it names no flag of the command line. */
 export async function audit(page) {

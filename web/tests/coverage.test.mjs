@@ -6,12 +6,10 @@ import { test } from 'node:test';
 const OVERVIEW = 'WatchOverview sends the same';
 const BEFORE_CLUSTER = 'it happens on a host that is in no cluster yet, and so has no certificate and no page';
 const CONVERSION = 'the client converts disk files with qemu-img; the page uploads a disk as an image instead';
-const FILES = 'an environment is a directory of files, which the command line reads';
 
 /** Public calls that the page does not make, and why. */
 const UNUSED = {
   Admit: BEFORE_CLUSTER,
-  ApplyEnvironment: FILES,
   Connect: 'browsers cannot stream requests; the server makes this call for the WebSocket of the screen',
   Console: 'browsers cannot stream requests; the server makes this call for the WebSocket of the serial console',
   ExportVm: 'a browser cannot write sparse disk files; the page downloads single files instead',
@@ -23,7 +21,7 @@ const UNUSED = {
   Join: BEFORE_CLUSTER,
   ListHosts: OVERVIEW,
   ListVms: OVERVIEW,
-  PlanEnvironment: FILES,
+  PlanEnvironment: 'PlanEnvironmentFile does the same for a text',
   PrepareHostShutdown: 'PowerHost does this first',
   WaitOperation: 'WatchOperation also has the progress',
   WatchVms: OVERVIEW,

@@ -20,7 +20,12 @@ export async function ask(...words) {
 
 /** Runs `plasmavmc` as root. The first argument is split into words. */
 export async function cli(line, { more = [], input = '' } = {}) {
-  const env = { PLASMAVMC_SERVER: lab.servers.join(','), PLASMAVMC_AUTHORITY: lab.authority, HOME: lab.directory };
+  const env = {
+    PLASMAVMC_SERVER: lab.servers.join(','),
+    PLASMAVMC_AUTHORITY: lab.authority,
+    HOME: lab.directory,
+    PATH: process.env.PATH,
+  };
   const run = promisify(execFile)(lab.cli, [...line.split(' '), ...more], { env, timeout: WITHIN_MS });
   run.child.stdin.on('error', () => {}).end(input);
   return (await run).stdout.trim();

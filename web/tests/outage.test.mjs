@@ -37,6 +37,9 @@ step('a format that was chosen for one file does not stay for the next', async (
   await page.opensView('Images');
   await page.begins('Upload');
   await page.field('File').setInputFiles(`${lab.directory}/disk.img`);
+  await until('the format', async () =>
+    /raw/i.test(await page.field('Format').evaluate((it) => it.selectedOptions[0].text)),
+  );
   await page.field('Format').selectOption({ index: 3 });
   await page.field('File').setInputFiles(bootableIso('installer.iso'));
   await page.confirms('Upload');
@@ -164,14 +167,14 @@ step('in an outage, the headline says what becomes of each VM, and tiles and row
   );
   await audit(page);
   await page.opensView('Log');
-  await page.sees('VM db failed over to h3, because h2 is offline.');
+  await page.sees('VM db failed over to h3, because host h2 stopped responding.');
 });
 
 step('the forecast names the VMs that a lost quorum would pause', async () => {
   await cli('vm create cache --vcpus 1 --memory 128M --prefer-host h3 --wait=agent', { more: lab.micro });
   await untilVm('cache', 'with a lease', ({ leased }) => leased);
   await page.opensView('Overview');
-  await page.row('cache').getByText('needs all hosts online').waitFor();
+  await page.row('cache').getByText('on hold').waitFor();
   await page.presses('What if? h1 fails');
   await page.sees(/If h1 fails: cache( and db)? (is|are) paused until a host is back/);
   await cli('vm delete cache --force --yes');

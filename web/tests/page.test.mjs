@@ -90,7 +90,12 @@ step('an edit says what happens now, and what at the next start', async () => {
   await page.fills({ Memory: '96M' });
   await page.sees('Restart needed for: memory.');
   await page.confirms('Save');
+  await page.sees('Memory: now 64 MiB, then 96 MiB.');
   await audit(page);
+  await page.presses('Undo');
+  await untilVm('db', 'as before', ({ spec, conditions }) => spec.memory_mb == 64 && !conditions.length);
+  await cli('vm update db --memory 96M');
+  assert.match(await cli('vm pending db'), /memory_mb +64M -> 96M/);
   await page.opensTab('Options');
   await page.fills({ Labels: 'env=prod', Notes: 'Orders of the <b>shop</b>.' });
   await page.sees('Applies immediately.');
@@ -107,7 +112,7 @@ step('an edit says what happens now, and what at the next start', async () => {
   await page.opensTab('Placement');
   await page.sees(/placed on h\d/i);
   await page.opensTab('Log');
-  await page.sees('VM db was updated: memory 64 MiB to 96 MiB.');
+  await page.sees('VM db was updated: memory 96 MiB to 64 MiB.');
   assert.equal(
     await page
       .getByRole('row')
@@ -205,6 +210,8 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await audit(page);
   await page.setViewportSize(DESKTOP);
   await page.picks('Power', 'Shut down');
+  await page.sees('2 VMs shut down, and stay off');
+  await page.confirms('Shut down');
   await page
     .getByRole('listitem')
     .filter({ hasText: 'by-file' })
@@ -213,6 +220,12 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.picks('Power', 'Power off…');
   await page.confirms('Power off');
   await page.sees('2 VMs running, 2 stopped.');
+  await page.picks('Actions for by-command', 'Rename…');
+  await page.fills({ Name: 'typed' });
+  await cli('vm delete by-command --yes');
+  await page.sees('Somebody has removed this VM meanwhile.');
+  assert.equal(await page.field('Name').inputValue(), 'typed');
+  await page.confirms('Cancel');
   await page.opens('by-file');
   // Enter cancels a dialog that destroys something, and does nothing in its fields.
   await page.picks('More actions', 'Delete…');
@@ -220,13 +233,46 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.locator('dialog[open]').waitFor({ state: 'detached' });
   await page.picks('More actions', 'Delete…');
   await page.field('Keep the disks').press('Enter');
+  await page.presses('Delete');
+  await page.sees('Type “by-file” here.');
   assert(!(await vm('by-file')).deleting);
-  await page.confirms('Delete');
+  await page.confirmsWith('by-file', 'Delete');
   await page.goto(`${origins[0]}/#/vms/by-file`);
   await page.sees('VM not found');
   await untilIdle();
-  await cli('vm delete by-command --yes');
   await page.reload();
+});
+
+step('a file with a mistake shows its line, and a good one is applied', async () => {
+  const file = 'environment: shop\nvms:\n  declared:\n    powered_off: true\n    memory_mb: 64M\n    cpus: 1\n';
+  const show = async (text) => {
+    await page.fills({ 'File (YAML or JSON)': text });
+    await page.presses('Show the changes');
+  };
+  await page.opensView('Files');
+  await show(file);
+  await page
+    .getByRole('alert')
+    .filter({ hasText: /^Line 6.*did you mean vcpus/ })
+    .waitFor();
+  assert.equal(await page.getByRole('button', { name: /^Apply/ }).count(), 0);
+  await audit(page);
+  await show(file.replace('cpus', 'vcpus'));
+  await page.sees('+ vm declared');
+  await audit(page);
+  await page.begins('Apply 1 change');
+  await page.confirms('Close');
+  await untilVm('declared', 'created', ({ spec }) => spec.memory_mb == 64);
+  await untilIdle();
+  await page.getByText('Options', { exact: true }).click();
+  await page.field('Delete what this file declared earlier, and no longer does').check();
+  await show('environment: shop');
+  await page.begins('Apply 1 change');
+  await page.fills({ 'Type “delete” to confirm': 'delete' });
+  await page.presses('Apply');
+  await page.confirms('Close');
+  await untilIdle();
+  await assert.rejects(vm('declared'), /not found/);
 });
 
 step('an ISO is uploaded, boots and is ejected', async () => {
@@ -303,6 +349,12 @@ step('a USB stick gets a name, goes to a VM and comes back', async () => {
   await page.begins('Remove zigbee');
   await page.confirms('Remove');
   await page.sees('No devices yet.');
+  // Hardware that has no name yet takes three clicks.
+  await page.opens('db', 'Hardware');
+  await page.begins('Add a device');
+  await page.confirms('Add');
+  const [{ name }] = (await vm('db')).spec.usb_devices;
+  await cli(`vm update db --remove ${name} --no-wait`);
 });
 
 step('snapshots form a tree, and a backup is made', async () => {
@@ -471,6 +523,23 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
   await audit(page);
 });
 
+step('a host shows its hardware, and the doctor checks all hosts', async () => {
+  await page.opens('h2');
+  await page.sees(readFileSync('/proc/sys/kernel/osrelease', 'utf8').trim());
+  await page
+    .getByRole('group', { name: 'Network cards' })
+    .getByText(`${lab.servers[1].split(':')[0]}/`)
+    .waitFor();
+  await audit(page);
+  assert.match(await cli('host details h2'), /^processor +\S.*\d threads$/m);
+  await page.opensView('Hosts');
+  await page.begins('Check the hosts');
+  await page.getByText('The checks that have passed').click();
+  for (const host of ['h1', 'h2', 'h3']) await page.row(`${host}: qemu-img`).getByText('ok', { exact: true }).waitFor();
+  await audit(page);
+  await page.confirms('Close');
+});
+
 step('a drill shows its findings and can be cancelled, and a host gives its log', async () => {
   await page.opensView('Hosts');
   await page.begins('Run a drill…');
@@ -558,6 +627,7 @@ step('a guest with the agent has more charts', async () => {
   await guest('web', 'LD_LIBRARY_PATH=/ setsid /agent >/dev/null 2>&1 &');
   await page.opens('web');
   await page.sees('Reported by the guest.');
+  await page.sees('Uptime');
   await page.getByRole('img', { name: 'Chart: Network' }).waitFor();
   await page.opensTab('Guest');
   await page.row('Guest agent responds').getByText('OK').waitFor();
@@ -585,7 +655,7 @@ step('without a majority, the page says so and shows what its server knows', asy
   for (const host of others) await ask('power-cut', host);
   await page.goto('about:blank');
   await page.goto(origins.find((_, host) => !others.includes(host)));
-  await page.sees('No quorum: this host cannot reach a majority of the cluster.');
+  await page.sees('The cluster has no majority (quorum).');
   await page.row('web').waitFor();
   await audit(page);
   await page.opens('web', 'Options');

@@ -1,4 +1,4 @@
-// A home lab, and a failover in it. With PLASMAVMC_SCREENSHOTS=1, this renews the pictures in docs/images.
+// A home lab, and a failover in it. The manual has its pictures from here.
 //
 // The guests are small test guests with the names, labels and sizes of real ones.
 import assert from 'node:assert/strict';
@@ -6,7 +6,7 @@ import { writeFileSync } from 'node:fs';
 import { setTimeout as pause } from 'node:timers/promises';
 import gifenc from 'gifenc';
 import { PNG } from 'pngjs';
-import { DESKTOP, PHONE, visitor } from './browser.mjs';
+import { DESKTOP, PHONE, pictures, shoot as shootPage, visitor } from './browser.mjs';
 import { ask, cli, json, lab, launch, until, untilIdle, untilProtected } from './lab.mjs';
 
 const VMS = {
@@ -18,7 +18,6 @@ const VMS = {
   router: ['openwrt', 'office', 1, '256M', 'app=network'],
 };
 const FRAME_MS = 200;
-const directory = process.env.PLASMAVMC_SCREENSHOTS ? '../docs/images' : lab.directory;
 
 for (const [name, [os, host, vcpus, memory, label]] of Object.entries(VMS)) {
   const hardware = `--vcpus ${vcpus} --memory ${memory} --disk name=root,pool=default,size=32G,format=qcow2 --replicas 2`;
@@ -41,7 +40,7 @@ for (const name of Object.keys(VMS)) await untilProtected(name);
 
 const browser = await launch();
 const page = await visitor(browser);
-const shoot = (name) => page.screenshot({ path: `${directory}/${name}.png` });
+const shoot = (name) => shootPage(page, name);
 const healthy = page.getByText(`All ${Object.keys(VMS).length} VMs running. The cluster tolerates a host failure.`);
 await page.logsIn(`https://${lab.servers[1]}`, 'me', 'correct horse');
 await page.follows('New VM');
@@ -49,14 +48,52 @@ await page.fills({ Name: 'paperless' });
 await shoot('new-vm');
 await page.opens('nextcloud', 'Hardware');
 await shoot('hardware');
+await ask('usb-stick', 1);
+await until('the stick', async () => (await json('device list')).hardware.some(({ usb }) => usb));
+await page.begins('Add a device');
+await shoot('add-device');
+await page.confirms('Cancel');
+await cli('vm update nextcloud --memory 6G');
+await page.sees('These changes wait for a restart.');
+await page.getByRole('heading', { level: 1 }).scrollIntoViewIfNeeded();
+await shoot('pending');
+await page.presses('Undo');
+await page.getByRole('region', { name: 'Pending changes' }).waitFor({ state: 'detached' });
+await page.begins('Migrate…');
+await shoot('migrate');
+await page.confirms('Cancel');
+await page.opensTab('Options');
+await shoot('options');
 await page.opensTab('Snapshots');
 await page.row('before-upgrade').waitFor();
 await shoot('snapshots');
 await page.opensView('Tasks');
 await page.row('router').first().waitFor();
 await shoot('tasks');
+const VIEWS = { Images: 'Debian', Networks: 'Private (NAT)', Storage: 'pihole', Backups: 'nightly', Users: 'admin' };
+for (const [view, text] of Object.entries(VIEWS)) {
+  await page.opensView(view);
+  await page.locator('.view').getByText(text).first().waitFor();
+  await page.getByText('Loading…').waitFor({ state: 'detached' });
+  await shoot(view.toLowerCase());
+}
+await page.opensView('Settings');
+await page.opensTab('Alerts');
+await page.field('Webhook').waitFor();
+await shoot('alerts');
+await page.opensView('Files');
+await page.presses('Start from an example');
+await page.presses('Show the changes');
+await page.sees('+ vm web');
+await shoot('files');
+await page.opensView('Hosts');
+await page.begins('Check the hosts');
+await page.sees(/checks passed/);
+await shoot('doctor');
+await page.confirms('Close');
 // The charts need something to show.
 if (process.env.PLASMAVMC_SCREENSHOTS) await pause(100_000);
+await page.reload();
 await page.opensView('Overview');
 await healthy.waitFor();
 await page
@@ -129,4 +166,4 @@ function encodeGif() {
 
 const animation = encodeGif();
 assert(animation.length < 2e6, `the animation has ${animation.length} bytes`);
-writeFileSync(`${directory}/failover.gif`, animation);
+writeFileSync(`${pictures}/failover.gif`, animation);

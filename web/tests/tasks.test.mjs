@@ -1,5 +1,6 @@
 // What people do with a cluster, on the page alone and with a real Debian guest. The API confirms each task.
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
 import { readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { connect } from 'node:net';
@@ -174,6 +175,32 @@ step('log in on its console', async () => {
   await until('the command', async () => (await guest('shop', 'cat /tmp/who; true')) === user);
 });
 
+step('give it an SSH key after its first boot, and more memory', async () => {
+  const key = `${lab.directory}/id`;
+  execFileSync('ssh-keygen', ['-q', '-t', 'ed25519', '-N', '', '-f', key]);
+  await page.opensTab('Summary');
+  await page.sees('It was created without an SSH key.');
+  await page.sees(/^Debian GNU/);
+  await page.begins('Add an SSH key…');
+  await page.fills({ 'SSH keys': readFileSync(`${key}.pub`, 'utf8') });
+  await page.presses('Add');
+  await page.sees('Log in as');
+  await page.confirms('Close');
+  assert.equal(await cli(`vm ssh shop -- -i ${key} hostname`), 'shop');
+  await cli('vm update shop --memory 576M');
+  await page.begins('Restart now…');
+  await page.confirms('Restart');
+  await page.getByRole('region', { name: 'Pending changes' }).waitFor({ state: 'detached', ...SLOW });
+  await untilVm(
+    'shop',
+    'back',
+    (it) => it.agent === 'responding' && it.cloud_init && !it.conditions.length,
+    SLOW.timeout,
+  );
+  await untilIdle();
+  await untilProtected('shop');
+});
+
 step('add a pool', async () => {
   await page.opensView('Storage');
   await page.begins('Add a pool');
@@ -232,7 +259,7 @@ step('add, grow and remove a disk', async () => {
     .getByRole('button', { name: /^Delete shop-disk1/ })
     .first()
     .click();
-  await page.confirms('Delete');
+  await page.confirmsWith('delete', 'Delete');
   assert.doesNotMatch(await cli('volume list'), /shop-disk1/);
 });
 
@@ -345,7 +372,7 @@ step('restore a deleted VM', async () => {
   await untilIdle();
   await page.opens('shop');
   await page.picks('More actions', 'Delete…');
-  await page.confirms('Delete');
+  await page.confirmsWith('shop', 'Delete');
   await untilIdle();
   await page.opensView('Backups');
   await page.follows('Browse and restore');
@@ -638,8 +665,8 @@ step('add a host', async () => {
 step('shut the cluster down', async () => {
   await untilIdle();
   await page.picks('Cluster', 'Shut down the cluster…');
-  await page.confirms('Shut down');
+  await page.confirmsWith('shut down', 'Shut down');
   // Each host asks for its power to be cut, and has no QEMU then.
   for (const host of [0, 1, 2, 3]) await ask('obey', host, 'poweroff');
-  await page.sees('is not responding.');
+  await page.sees('The cluster was shut down.');
 });

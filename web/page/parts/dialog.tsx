@@ -4,7 +4,7 @@ import { type ComponentChildren, Fragment } from 'preact';
 import { useEffect, useId, useRef } from 'preact/hooks';
 import { lines } from '../format';
 import { route } from '../route';
-import { Form, type FormState, useForm } from './form';
+import { Field, Form, type FormState, Mistakes, useForm } from './form';
 
 const shown = signal<ComponentChildren>(null);
 
@@ -95,20 +95,33 @@ export function Report({ children, ...dialog }: Props) {
   );
 }
 
+/** For what destroys data for good: the user has to type this word. */
+export function TypeToConfirm({ word, form }: { word: string; form: Pick<FormState<{ typed: string }>, 'field'> }) {
+  return <Field label={`Type “${word}” to confirm`} {...form.field('typed')} />;
+}
+
+export const checkTyped = (word: string, typed: string) =>
+  Mistakes.check({ typed: typed.trim() !== word && `Type “${word}” here.` });
+
 /** Asks before something that interrupts or cannot be undone. */
 export function confirm(
   title: string,
   consequence: string,
   action: string,
   send: () => Promise<unknown>,
-  { isDangerous = true } = {},
+  { isDangerous = true, toType = '' } = {},
 ) {
-  const Question = () => (
-    <FormDialog title={title} form={useForm({})} action={action} send={send} isDangerous={isDangerous}>
-      {lines(consequence).map((line) => (
-        <p>{line}</p>
-      ))}
-    </FormDialog>
-  );
+  function Question() {
+    const form = useForm({ typed: '' });
+    const checked = async ({ typed }: typeof form.values) => (checkTyped(toType, typed), send());
+    return (
+      <FormDialog title={title} form={form} action={action} send={checked} isDangerous={isDangerous}>
+        {lines(consequence).map((line) => (
+          <p>{line}</p>
+        ))}
+        {toType && <TypeToConfirm word={toType} form={form} />}
+      </FormDialog>
+    );
+  }
   open(<Question />);
 }

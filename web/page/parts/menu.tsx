@@ -12,11 +12,14 @@ export interface Action {
   isDangerous?: boolean;
 }
 
+type Actions = (Action | false | undefined)[];
+
 interface Props {
   label: string;
   /** Without one, the button is three dots. */
   icon?: IconNode;
-  actions: (Action | false | undefined)[];
+  /** A function is called only when the menu opens. */
+  actions: Actions | (() => Actions);
 }
 
 const MARGIN_PX = 8;
@@ -24,10 +27,10 @@ const MARGIN_PX = 8;
 export function Menu({ label, icon, actions }: Props) {
   const [id, button, list] = [useId(), useRef<HTMLButtonElement>(null), useRef<HTMLDivElement>(null)];
   const isOpen = useSignal(false);
-  const offered = actions.filter((action) => !!action);
-  if (!offered.length) return null;
-  function onToggle({ newState }: ToggleEvent) {
-    isOpen.value = newState === 'open';
+  const isLazy = typeof actions === 'function';
+  const offered = (isLazy ? (isOpen.value ? actions() : []) : actions).filter((action) => !!action);
+  if (!isLazy && !offered.length) return null;
+  function onToggle() {
     if (!isOpen.value || !list.current || !button.current) return;
     const [anchor, { width, height }] = [button.current.getBoundingClientRect(), list.current.getBoundingClientRect()];
     const fitsBelow = anchor.bottom + height + MARGIN_PX < innerHeight;
@@ -63,7 +66,16 @@ export function Menu({ label, icon, actions }: Props) {
         {icon && label}
         {icon && <Icon of={ChevronDown} />}
       </button>
-      <div ref={list} id={id} popover="auto" role="menu" aria-label={label} onToggle={onToggle} onKeyDown={onKeyDown}>
+      <div
+        ref={list}
+        id={id}
+        popover="auto"
+        role="menu"
+        aria-label={label}
+        onBeforeToggle={({ newState }) => (isOpen.value = newState === 'open')}
+        onToggle={onToggle}
+        onKeyDown={onKeyDown}
+      >
         {offered.map((action) => (
           <button
             key={action.label}

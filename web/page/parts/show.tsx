@@ -51,7 +51,7 @@ export function Consistency({ of: { consistency } }: { of: { consistency: string
   const [word, tone, meaning] = CONSISTENCY[consistency] ?? [consistency, 'off', ''];
   return (
     <>
-      <State of={[word, tone]} /> <small class="muted">{meaning}</small>
+      <State of={[word, tone]} /> {meaning && <small class="muted">({meaning})</small>}
     </>
   );
 }

@@ -25,17 +25,23 @@ export function DeviceState({ of: { problem, attached } }: { of: Device }) {
   );
 }
 
-function NewDevice({ found, all, done }: { found: HostDevice; all: HostDevice[]; done: () => void }) {
-  const form = useForm({ name: '', others: '' });
+/** What recognizes this hardware again, and the other hosts whose hardware could replace it. */
+export function identify(found: HostDevice, all: HostDevice[]) {
   const same = all.filter((it) => it !== found && idOf(it) === idOf(found) && it.serial === found.serial);
   // Only the place tells identical hardware apart.
   const address = same.some(({ host }) => found.usb || host === found.host) ? found.address : '';
   const others = found.pci && !address ? same.filter((it) => !it.obstacle && !it.device).map(({ host }) => host) : [];
+  const { usb, pci, serial, host } = found;
+  return { device: { usb, pci, serial, address, hosts: pci || address ? [host] : [] }, others };
+}
+
+function NewDevice({ found, all, done }: { found: HostDevice; all: HostDevice[]; done: () => void }) {
+  const form = useForm({ name: '', others: '' });
+  const { device, others } = identify(found, all);
+  const { address, hosts } = device;
   async function send({ name, others: withOthers }: typeof form.values) {
     Mistakes.check({ name: wrongName(name) });
-    const { usb, pci, serial, host } = found;
-    const hosts = pci || address ? [host, ...(withOthers ? others : [])] : [];
-    await api.devices.createDevice({ device: { name, usb, pci, serial, hosts, address } });
+    await api.devices.createDevice({ device: { ...device, name, hosts: [...hosts, ...(withOthers ? others : [])] } });
     done();
   }
   return (

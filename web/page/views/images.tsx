@@ -45,9 +45,21 @@ function suggestionsFor(path: string) {
 /** They stay until an upload has succeeded, so that the dialog opens with them after a failure. */
 const [chosenFile, uploadDraft] = [signal<File>(), signal<Record<string, string>>({})];
 // A format that was chosen for one file must not stay for the next.
-chosenFile.subscribe(() => {
+chosenFile.subscribe((file) => {
   const { format: _, ...others } = uploadDraft.peek();
   uploadDraft.value = others;
+  // Publishers use this ending for both formats.
+  if (file && /\.img$/i.test(file.name))
+    file
+      .slice(0, 3)
+      .text()
+      .then(
+        (magic) => {
+          if (magic !== 'QFI' && chosenFile.peek() === file)
+            uploadDraft.value = { format: `${ImageFormat.RAW}`, ...uploadDraft.peek() };
+        },
+        () => {},
+      );
 });
 
 export function UploadImage({ done }: { done?: (image: string) => void }) {

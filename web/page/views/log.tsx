@@ -72,14 +72,8 @@ function toLines(events: Event[]): Line[] {
   const lines: Line[] = [];
   // The server knows only the id of a VM that is gone.
   const names = new Map(events.flatMap(({ vmId, vmName }) => (vmName ? [[vmId, vmName]] : [])));
-  const offline = new Set<string>();
   for (const event of events) {
-    if (event.kind === 'host.session') offline[/ fenced/.test(event.text) ? 'add' : 'delete'](event.host);
-    event.text = event.text
-      .replace(UUID, (id) => names.get(id) ?? findRow(id)?.vm.peek().name ?? id)
-      .replace(/was moved from (\S+) to (\S+)$/, (all, from, to) =>
-        offline.has(from) ? `failed over to ${to}, because ${from} is offline` : all,
-      );
+    event.text = event.text.replace(UUID, (id) => names.get(id) ?? findRow(id)?.vm.peek().name ?? id);
   }
   const [byTask, byVm] = [new Map<string, Line>(), new Map<string, Line>()];
   for (const transaction of Map.groupBy(events, ({ revision }) => revision).values()) {

@@ -1,7 +1,9 @@
 // The server of this page is lost: the page goes on at another one.
+import { useSignal } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
 import { pause } from '../api';
 import { hosts, lost, status } from '../cluster';
+import { namesOf } from '../format';
 import { unsent } from '../parts/form';
 import { leaveFor, linkTo } from '../session';
 import { uploads } from '../transfer';
@@ -9,6 +11,7 @@ import { uploads } from '../transfer';
 /** A server that only restarts is back by then. */
 const PATIENCE_MS = 4000;
 const ANSWERS_WITHIN_MS = 2000;
+const AGAIN_AFTER_MS = 1000;
 
 function others() {
   const all = hosts.value.filter(({ name, addresses }) => name !== status.value?.answeredBy && addresses.length);
@@ -34,38 +37,46 @@ async function answering(origin: string): Promise<string> {
   return origin;
 }
 
-export function LostServer() {
-  const isLost = !!lost.value;
-  const isCutOff = status.value?.hasQuorum === false;
+/** The hosts whose page can be opened instead. If this page's server is lost, it goes there by itself. */
+export function OtherHosts() {
+  const [isLost, reached] = [!!lost.value, useSignal<string[]>([])];
   useEffect(() => {
-    let isWanted = isLost;
+    let isWanted = true;
+    const leavesAtMs = Date.now() + PATIENCE_MS;
     (async () => {
       while (isWanted) {
-        await pause(PATIENCE_MS);
-        const fit = isWanted ? others().filter(({ hasPage }) => hasPage) : [];
-        const origin = await Promise.any(fit.map(({ origin }) => answering(origin))).catch(() => '');
-        if (origin && isWanted && !unsent.value && !uploads.value.length) return leaveFor(origin);
+        const tries = others().map(({ origin }) => answering(origin).catch(() => ''));
+        const answered = await Promise.all(tries);
+        const next = others().find(({ origin, hasPage }) => hasPage && answered.includes(origin));
+        const mayLeave = isLost && Date.now() >= leavesAtMs && !unsent.value && !uploads.value.length;
+        if (isWanted && next && mayLeave) return leaveFor(next.origin);
+        reached.value = answered;
+        await pause(AGAIN_AFTER_MS);
       }
     })();
     return () => void (isWanted = false);
   }, [isLost]);
-  if (!isLost && !isCutOff) return null;
-  const name = status.value?.answeredBy ?? 'The server';
-  const leave = (origin: string) => (event: Event) => {
-    event.preventDefault();
-    leaveFor(origin);
-  };
+  const link = (text: string, origin: string, kind = '') => (
+    <a key={origin} class={kind} href={linkTo(origin)} onClick={(event) => (event.preventDefault(), leaveFor(origin))}>
+      {text}
+    </a>
+  );
+  const silent = others().filter(({ origin }) => !reached.value.includes(origin));
   return (
-    <p class="banner bad lost" role="alert" title={lost.value}>
-      <span>
-        {isLost ? `${name} is not responding.` : `${name} has no quorum.`} This page may be out of date.
-        {unsent.value > 0 && ' Automatic redirect is paused to keep your unsaved input.'}
-      </span>
-      {others().map(({ name, origin }) => (
-        <a key={name} href={linkTo(origin)} onClick={leave(origin)}>
-          Continue on {name}
-        </a>
-      ))}
-    </p>
+    <div class="buttons">
+      {others().map(
+        ({ name, origin }) => reached.value.includes(origin) && link(`Continue on ${name}`, origin, 'button'),
+      )}
+      {silent.length > 0 && (
+        <details open={isLost}>
+          <summary>Try another host</summary>
+          <p>
+            This page cannot tell whether {namesOf(silent)} can be reached. Your browser may first ask you to accept a
+            certificate.
+          </p>
+          <div class="buttons">{silent.map(({ name, origin }) => link(`Try ${name}`, origin))}</div>
+        </details>
+      )}
+    </div>
   );
 }

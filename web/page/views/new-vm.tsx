@@ -18,7 +18,7 @@ import { me } from '../session';
 import { UploadImage } from './images';
 import { networkOption } from './networks';
 import { Progress } from './tasks/details';
-import { LABELS_HINT, NAME_RULE, mistakesIn, parseLabels, wrongSize } from './vm/fields';
+import { LABELS_HINT, NAME_RULE, mistakesIn, parseLabels, wrongKeys, wrongSize } from './vm/fields';
 
 const DEFAULTS = {
   name: '',
@@ -204,13 +204,12 @@ export function NewVm() {
     const isRepeated = sent.current.values === JSON.stringify(values);
     const isTaken = !isRepeated && rows.value.some(({ vm }) => vm.value.name === values.name && !vm.value.deleting);
     const unusable = networks.find(({ name, hosts }) => name === values.network && !hosts.length);
-    const wrongKey = !isIso && lines(values.keys).some((key) => !/^(ssh-|ecdsa-|sk-)\S+ \S/.test(key));
     Mistakes.check({
       ...mistakesIn(values),
       ...(isTaken && { name: 'A VM with this name already exists.' }),
       size: wrongSize(values.size),
       network: unusable && `No host has the bridge ${unusable.bridge} that this network needs: set it up first.`,
-      keys: wrongKey && 'Expected one SSH public key per line, such as “ssh-ed25519 AAAA…”.',
+      keys: !isIso && wrongKeys(values.keys),
     });
     if (!isRepeated) sent.current = { values: JSON.stringify(values), requestId: crypto.randomUUID() };
     const request = {
@@ -225,7 +224,7 @@ export function NewVm() {
 
   const keysHint = sshKeys.length
     ? 'Leave empty to use the cluster’s SSH keys.'
-    : 'Paste the contents of ~/.ssh/id_ed25519.pub. You can set a console password later.';
+    : 'Paste the contents of ~/.ssh/id_ed25519.pub.';
   return (
     <>
       <Heading title="New VM" />
@@ -271,6 +270,12 @@ export function NewVm() {
               <Field label="Network" options={networks.map(networkOption)} {...form.field('network')} />
               {!isIso && !advice.lacksCloudInit && (
                 <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />
+              )}
+              {!isIso && !advice.lacksCloudInit && !sshKeys.length && !lines(form.values.keys).length && (
+                <p class="banner warn">
+                  Without a key, you cannot log in at first: this image has no password. Once its guest agent responds,
+                  you can add a key or set a password on the Summary tab.
+                </p>
               )}
               <details>
                 <summary>Advanced</summary>

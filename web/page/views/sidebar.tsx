@@ -1,4 +1,4 @@
-// The views, and the hosts with their VMs. On a phone it is a drawer.
+// The hosts with their VMs at the side, and the views at the top. On a phone, both are in a drawer.
 import { computed, signal, useComputed } from '@preact/signals';
 import {
   BookOpen,
@@ -7,6 +7,7 @@ import {
   ChevronRight,
   Database,
   Disc3,
+  FileCode,
   type IconNode,
   LayoutDashboard,
   ListChecks,
@@ -22,13 +23,13 @@ import {
 import { hosts, isUnderWay, operations, outlines } from '../cluster';
 import { hostState, osOf, vmState } from '../format';
 import type { Vm } from '../gen/vm_pb';
-import { api } from '../api';
+import { KEY, api } from '../api';
 import { Role } from '../gen/user_pb';
 import { attempt } from '../notices';
 import { confirm } from '../parts/dialog';
 import { Icon, OsLogo } from '../parts/icons';
 import { route } from '../route';
-import { isAdmin, logOut, me } from '../session';
+import { isAdmin, isOperator, logOut, me } from '../session';
 import { Search } from './search';
 
 const VIEWS: [path: string, name: string, icon: IconNode][] = [
@@ -39,6 +40,7 @@ const VIEWS: [path: string, name: string, icon: IconNode][] = [
   ['networks', 'Networks', Network],
   ['devices', 'Devices', Usb],
   ['backups', 'Backups', Archive],
+  ['files', 'Files', FileCode],
   ['tasks', 'Tasks', ListChecks],
   ['log', 'Log', ScrollText],
   ['users', 'Users', Users],
@@ -136,18 +138,20 @@ export function Sidebar() {
         <Search />
       </div>
       <div class="places" onClick={({ target }) => (target as Element).closest('a') && (isDrawerOpen.value = false)}>
-        <nav aria-label="Views">
-          {VIEWS.filter(([path]) => path !== 'users' || isAdmin.value).map(([path, name, icon]) => (
-            <a key={path} href={`#/${path}`} aria-current={isCurrent(path) ? 'page' : undefined}>
-              <Icon of={icon} />
-              <span class="grows">{name}</span>
-              {path === 'tasks' && (
-                <span class="count" aria-hidden="true">
-                  {runningTasks}
-                </span>
-              )}
-            </a>
-          ))}
+        <nav class="views" aria-label="Views">
+          {VIEWS.filter(([path]) => ({ users: isAdmin, files: isOperator })[path]?.value ?? true).map(
+            ([path, name, icon]) => (
+              <a key={path} href={`#/${path}`} aria-current={isCurrent(path) ? 'page' : undefined}>
+                <Icon of={icon} />
+                <span class="grows">{name}</span>
+                {path === 'tasks' && (
+                  <span class="count" aria-hidden="true">
+                    {runningTasks}
+                  </span>
+                )}
+              </a>
+            ),
+          )}
           <a href="/docs/" target="_blank">
             <Icon of={BookOpen} />
             Manual
@@ -156,8 +160,8 @@ export function Sidebar() {
         <Tree />
       </div>
       <div class="account">
-        <span class="muted grows">{me.value?.name}</span>
-        {localStorage.length > 0 && (
+        <span class="muted grows">{me.value?.name.replace(/^host /, 'link from ')}</span>
+        {localStorage.getItem(KEY) && (
           <button onClick={() => attempt('log out', leave)}>
             <Icon of={LogOut} /> Log out
           </button>

@@ -201,8 +201,12 @@ function Volumes() {
   const loaded = useLoaded(() => api.volumes.listVolumes({}), [rows.value.length], LIST_EVERY_MS);
   const filter = useSignal('');
   const remove = (volume: PoolVolume) =>
-    confirm(`Delete volume ${shownName(volume)}?`, 'All data on it is permanently deleted.', 'Delete', () =>
-      api.volumes.deleteVolume({ pool: volume.pool, name: volume.name }).then(loaded.reload),
+    confirm(
+      `Delete volume ${shownName(volume)}?`,
+      'All data on it is permanently deleted.',
+      'Delete',
+      () => api.volumes.deleteVolume({ pool: volume.pool, name: volume.name }).then(loaded.reload),
+      { toType: 'delete' },
     );
   return (
     <>
@@ -212,7 +216,7 @@ function Volumes() {
       </div>
       <Waiting {...loaded} />
       {loaded.data?.missing.map((text) => (
-        <p class="banner warn">Not listed: {sentence(text)}</p>
+        <p class="banner warn">This list is incomplete. {sentence(text)}</p>
       ))}
       <Table<PoolVolume>
         label="Volumes"

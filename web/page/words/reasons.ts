@@ -112,7 +112,7 @@ const WORDS: Record<string, string> = {
   'NO_HOST NO_HOST_FITS': '%',
   NO_QUORUM: 'Most hosts are unreachable, so nothing can be changed. Bring them back online, and try again.',
   NO_REPLICA: 'That replica cannot be used. %',
-  NO_REPOSITORY: 'No backups were found at this location. Check the address, and that it is mounted on every host.',
+  NO_REPOSITORY: 'The backup target was not found. Check its address, and that it is mounted on every host.',
   NO_SPACE: 'There is not enough space. Free some under Storage. %',
   NO_SUCH_METHOD: 'This server is older than the page and does not support this request. Reload the page.',
   NO_TELEMETRY: 'Usage is shown while the VM is running.',

@@ -96,6 +96,7 @@ export const shutDownAll = () =>
     'All VMs are shut down, and all hosts power off. You cannot power them on from this page. The VMs start again when the hosts are back.',
     'Shut down',
     () => api.hosts.shutDownCluster({}),
+    { toType: 'shut down' },
   );
 
 export const drain = ({ id, name }: Host) =>

@@ -10,13 +10,15 @@ import {
   RotateCw,
   Scale,
   Server,
+  Stethoscope,
   Trash2,
   Unplug,
   Wrench,
 } from 'lucide';
 import { api } from '../../api';
 import { hosts, status } from '../../cluster';
-import { duration, hostState, mebibytes, time } from '../../format';
+import { hostState, mebibytes, time } from '../../format';
+import { Problem_Goal, Problem_Kind } from '../../gen/cluster_pb';
 import { type Host, Host_Mode, Host_State, LeavingVm_State } from '../../gen/host_pb';
 import { attempt } from '../../notices';
 import { Charts } from '../../parts/charts';
@@ -24,10 +26,11 @@ import { open } from '../../parts/dialog';
 import { Icon } from '../../parts/icons';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Menu } from '../../parts/menu';
-import { Bar, Button, Chips, Facts, Heading, Section, State, Table, share } from '../../parts/show';
+import { Bar, Button, Chips, Facts, Failure, Heading, Section, State, Table, share } from '../../parts/show';
 import { route } from '../../route';
 import { isAdmin, me } from '../../session';
 import { sentence } from '../../words';
+import { describe } from '../overview/verdict';
 import { Activity } from '../tasks/activity';
 import {
   Balance,
@@ -41,6 +44,7 @@ import {
   rebootAll,
   shutDownAll,
 } from './actions';
+import { Doctor, Hardware, systemFacts } from './details';
 import { Drill, PullThePlug } from './drill';
 import { Gauges, usageOf } from './usage';
 
@@ -50,7 +54,7 @@ const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
   [LeavingVm_State.STAYS]: 'not migrated',
 };
 
-const VOTES: Record<string, string> = { leader: 'votes, and coordinates', voter: 'votes', learner: 'does not vote' };
+const VOTES: Record<string, string> = { leader: 'yes, and is the leader', voter: 'yes', learner: 'no' };
 
 const bar = (percent?: number, text = `${percent} %`) =>
   percent !== undefined && (
@@ -73,6 +77,11 @@ export function Hosts() {
   return (
     <>
       <Heading title="Hosts">
+        {isAdmin.value && (
+          <Button icon={Stethoscope} onClick={() => open(<Doctor />)}>
+            Check the hosts
+          </Button>
+        )}
         {isAdmin.value && (
           <Button icon={ClipboardCheck} onClick={() => open(<Drill />)}>
             Run a drill…
@@ -99,7 +108,8 @@ export function Hosts() {
           'Memory allocated': ({ memoryMb, memoryUsedMb }) =>
             memoryMb > 0 && bar(share(memoryUsedMb, memoryMb), `${mebibytes(memoryUsedMb)} of ${mebibytes(memoryMb)}`),
           Address: ({ addresses }) => addresses[0],
-          Quorum: (host) => VOTES[status.value?.members.find(({ name }) => name === host.name)?.role ?? ''],
+          'Counts for the majority': (host) =>
+            VOTES[status.value?.members.find(({ name }) => name === host.name)?.role ?? ''],
           Version: ({ version }) => version,
         }}
       />
@@ -165,7 +175,7 @@ function Forecast({ host, isZone = false }: { host: Host; isZone?: boolean }) {
         empty="No VMs would be affected."
         columns={{
           VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
-          'Runs on': ({ host }) => host || <State of={['no host', 'bad']} />,
+          'Would run on': ({ host }) => host || <State of={['no host', 'bad']} />,
           Outcome: ({ text }) => sentence(text),
         }}
       />
@@ -175,13 +185,18 @@ function Forecast({ host, isZone = false }: { host: Host; isZone?: boolean }) {
 
 function HostView({ host }: { host: Host }) {
   const [isAlive, isWitness] = [host.state === Host_State.ALIVE, host.state === Host_State.WITNESS];
+  const hasDetails = (isAlive || isWitness) && !me.value?.only;
+  const loaded = useLoaded(async () => hasDetails && api.hosts.getHostDetails({ id: host.id }), [hasDetails], 60_000);
+  const details = hasDetails && loaded.data;
+  const problem = status.value?.problems.find((it) => it.host === host.name && it.goal === Problem_Goal.ONLINE);
   const facts = {
+    ...(details && systemFacts(details)),
     Address: host.addresses.join('\n'),
     Zone: host.zone,
-    Version: host.version,
+    PlasmaVMC: host.version,
     Virtualization:
       host.accelerator && (host.accelerator.startsWith('kvm') ? 'Hardware (KVM)' : 'Emulated, so VMs are slow'),
-    'CPU model': host.cpuModel,
+    'CPU of VMs': host.cpuModel,
     Networks: host.networks.length > 0 && <Chips of={host.networks} />,
     Limitations: host.limitations.map(sentence).join('\n'),
     'Last failure': host.fencedAtMs > 0 && time(host.fencedAtMs),
@@ -191,12 +206,8 @@ function HostView({ host }: { host: Host }) {
       <Heading title={host.name} icon={<Icon of={Server} />} beside={<State of={hostState(host)} />}>
         {isAdmin.value && <HostActions host={host} />}
       </Heading>
-      {hostState(host)[1] === 'bad' && (
-        <p class="banner bad">
-          {host.name} has not responded for {duration(host.heartbeatAgeMs)}. Check its power and its network. It rejoins
-          by itself.
-        </p>
-      )}
+      {problem && <p class={`banner ${problem.kind === Problem_Kind.PLANNED ? 'busy' : 'bad'}`}>{describe(problem)}</p>}
+      {hasDetails && <Failure error={loaded.failure} tone="warn" />}
       {host.warnings.map((text) => (
         <p class="banner warn">{sentence(text)}</p>
       ))}
@@ -217,7 +228,8 @@ function HostView({ host }: { host: Host }) {
         {(isAlive || isWitness) && !host.leaving.length && <Forecast host={host} />}
         {host.zone && <Forecast host={host} isZone />}
       </div>
-      {(isAlive || isWitness) && !me.value?.only && <Charts host={host.id} />}
+      {hasDetails && <Charts host={host.id} />}
+      {details && <Hardware of={details} />}
     </>
   );
 }

@@ -18,7 +18,7 @@ export function HostMeters({ id }: { id: string }) {
     <div class="meters">
       {usage && <Meter label="CPU" percent={usage.cpu} text={`${usage.cpu} %`} />}
       {usage && <Meter label="RAM used" percent={usage.memory} text={`${usage.memory} %`} />}
-      <Meter label="RAM allocated" percent={allocated} text={`${allocated} %`} />
+      <Meter label="Given to VMs" percent={allocated} text={`${allocated} %`} />
     </div>
   );
 }
@@ -45,7 +45,7 @@ export function Gauges({ host }: { host: Host }) {
       <Gauge
         title="Memory used"
         percent={usage?.memory}
-        lines={[`${mebibytes(host.memoryUsedMb)} allocated`, `of at most ${mebibytes(host.memoryMb)}`]}
+        lines={[`VMs may have ${mebibytes(host.memoryMb)},`, `and have ${mebibytes(host.memoryUsedMb)} of that`]}
       />
       {host.poolPlaces.map(({ name, freeMb, sizeMb }) => (
         <Gauge

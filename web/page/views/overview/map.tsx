@@ -46,7 +46,7 @@ function ReplicaChip({ vm, host, fate }: { vm: Vm; host: string; fate?: string }
   const isInSync = vm.replication?.inSync.includes(host);
   // After a migration, or while a replica moves.
   const isExtra = (vm.replication?.inSync.length ?? 0) >= Math.max(2, vm.spec?.replicas ?? 0);
-  const state = isInSync ? 'in sync' : isExtra ? 'extra copy' : 'out of sync';
+  const state = isInSync ? 'in sync' : isExtra ? 'old, not needed' : 'out of sync';
   const takesOver = fate === host && vm.powerOn;
   return (
     <span

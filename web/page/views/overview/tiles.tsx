@@ -2,9 +2,14 @@
 import { useComputed } from '@preact/signals';
 import { Archive, type IconNode, Play, ShieldCheck } from 'lucide';
 import { api } from '../../api';
-import { countedVms, hosts, now, status, wouldFailOver } from '../../cluster';
+import { countedVms, hasQuorum, hosts, now, status, wouldFailOver } from '../../cluster';
 import { type Tone, age, count, hostState, isUp, namesOf, some, vmState } from '../../format';
-import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
+import {
+  type ClusterStatus,
+  Problem_Kind,
+  Problem_Topic,
+  FailureTolerance_Verdict as Tolerance,
+} from '../../gen/cluster_pb';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { attempt } from '../../notices';
@@ -25,7 +30,7 @@ interface Summary {
   remedy?: false | [label: string, run: () => unknown];
 }
 
-const show = (vm: Vm, tab: string): Summary['remedy'] => [`Show ${vm.name}`, () => go(`vms/${vm.id}/${tab}`)];
+const show = (vm: Vm, tab: string): Summary['remedy'] => ['Show the VM', () => go(`vms/${vm.id}/${tab}`)];
 
 function running(vms: Vm[]): Summary {
   const wanted = vms.filter((vm) => vm.powerOn);
@@ -59,19 +64,20 @@ function addReplicas(vms: Vm[]) {
 }
 
 function protection(vms: Vm[], status: ClusterStatus): Summary {
-  const { tolerance, hasQuorum } = status;
+  const { tolerance } = status;
   const placed = vms.filter((vm) => vm.powerOn && vm.host);
   const wanted = placed.filter((vm) => vm.spec?.ha !== HaPolicy.OFF);
   const exposed = wanted.filter((vm) => !wouldFailOver(vm));
   const counts = { good: wanted.length - exposed.length, all: wanted.length };
   const addHost: Summary['remedy'] = isAdmin.value && ['Add a host', inviteHost];
-  if (!hasQuorum)
-    return { ...counts, tone: 'bad', text: 'No failover without a quorum', remedy: ['Show hosts', () => go('hosts')] };
+  if (!status.hasQuorum) return { ...counts, tone: 'bad', text: 'No failover without a majority' };
   switch (tolerance?.verdict) {
     case Tolerance.TOO_FEW_VOTERS:
       return { ...counts, tone: 'warn', text: 'Failover requires 3 hosts', remedy: addHost };
     case Tolerance.VOTERS_OFFLINE: {
       const [host] = tolerance.hosts;
+      if (status.problems.some((it) => it.host === host && it.kind === Problem_Kind.PLANNED))
+        return { ...counts, tone: 'busy', text: `Failover is on hold until ${host} is back` };
       return {
         ...counts,
         tone: 'warn',
@@ -79,8 +85,11 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
         remedy: [`Show ${host}`, () => go(`hosts/${host}`)],
       };
     }
-    case Tolerance.NO_CAPACITY:
-      return { ...counts, tone: 'warn', text: `No room to restart ${some(tolerance.vms)}`, remedy: addHost };
+    case Tolerance.NO_CAPACITY: {
+      const vm = vms.find(({ name }) => name === tolerance.vms[0]);
+      const text = `No other host could take ${some(tolerance.vms)}`;
+      return { ...counts, tone: 'warn', text, remedy: vm && show(vm, 'placement') };
+    }
   }
   const [first] = exposed;
   if (!first) {
@@ -108,10 +117,12 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
   };
 }
 
-function backups({ backups }: ClusterStatus): Summary {
+function backups({ backups, problems }: ClusterStatus): Summary {
   const { vms: all = 0, backedUp: good = 0, restoreTested = 0, oldestAtMs = 0n, overdue = 0 } = backups ?? {};
   const setUp: Summary['remedy'] = isAdmin.value && ['Set up backups', () => attempt('set up backups', setUpBackups)];
   if (!all) return { good, all, tone: 'off', text: 'No VM has disks yet' };
+  if (problems.some(({ topic }) => topic === Problem_Topic.BACKUPS))
+    return { good, all, tone: 'warn', text: 'Backups are failing', remedy: ['Show backups', () => go('backups')] };
   if (!good) return { good, all, tone: 'warn', text: 'No backups yet', remedy: setUp };
   const remedy: Summary['remedy'] = isOperator.value && ['Back up now', () => attempt('start the backups', backUpNow)];
   const { offSite = 0, oldestOffSiteAtMs = 0n } = backups ?? {};
@@ -132,7 +143,7 @@ function backups({ backups }: ClusterStatus): Summary {
     good,
     all,
     tone: 'good',
-    text: `Each VM within the last ${span(oldestAtMs)}${tested}. A fire would cost ${fire}`,
+    text: `Each VM was backed up within the last ${span(oldestAtMs)}${tested}. A fire would cost ${fire}`,
   };
 }
 
@@ -161,7 +172,7 @@ function Tile({
           {good} <small>of {all}</small>
         </strong>
       </h2>
-      {remedy && <button onClick={mend}>{remedy[0]}</button>}
+      {remedy && hasQuorum.value && <button onClick={mend}>{remedy[0]}</button>}
       <p class="muted">{text}</p>
     </section>
   );

@@ -3,17 +3,18 @@
 // Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
 import { computed, signal, useComputed } from '@preact/signals';
 import { Monitor, Plus } from 'lucide';
-import { type Row, asShown, canFailOver, isRestoreTest, rows, wouldFailOver, status } from '../../cluster';
+import { type Row, asShown, canFailOver, hasQuorum, isRestoreTest, rows, wouldFailOver, status } from '../../cluster';
 import { FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
 import { addresses, count, isProtected, labelsOf, mebibytes, osOf, vmState } from '../../format';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { Icon, OsLogo } from '../../parts/icons';
+import { Menu } from '../../parts/menu';
 import { Bar, Chips, Empty, Filter, State } from '../../parts/show';
 import { isOperator } from '../../session';
 import { sentence } from '../../words';
 import { matches } from '../search';
-import { VmActions } from '../vm/actions';
+import { VmActions, rowActions } from '../vm/actions';
 
 const filter = signal('');
 const ticked = signal<ReadonlySet<string>>(new Set());
@@ -33,11 +34,10 @@ const isOutage = () => status.peek()?.tolerance?.verdict === Tolerance.VOTERS_OF
 
 export function Protection({ vm }: { vm: Vm }) {
   if (vm.replication?.damaged) return <State of={['damaged', 'bad']} />;
-  if (!vm.powerOn || !vm.host || vm.state === Vm_State.UNKNOWN || isRestoreTest(vm)) return null;
+  if (!hasQuorum.value || !vm.powerOn || !vm.host || vm.state === Vm_State.UNKNOWN || isRestoreTest(vm)) return null;
   if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
   // The VM itself is ready for a failover, but the cluster is not.
-  if (isProtected(vm) && !canFailOver.value)
-    return <State of={[isOutage() ? 'needs all hosts online' : 'needs 3 hosts', 'warn']} />;
+  if (isProtected(vm) && !canFailOver.value) return <State of={[isOutage() ? 'on hold' : 'needs 3 hosts', 'warn']} />;
   return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 
@@ -87,6 +87,9 @@ function VmRow({ row }: { row: Row }) {
       </td>
       <td role="cell" class="muted" title={note}>
         {note ? <span class="note">{note}</span> : <Chips of={labelsOf(vm)} />}
+      </td>
+      <td role="cell">
+        {isOperator.value && <Menu label={`Actions for ${vm.name}`} actions={() => rowActions(vm)} />}
       </td>
     </tr>
   );
@@ -153,6 +156,7 @@ export function VmTable() {
             {['Name', 'State', 'Host', 'Address', 'vCPUs', 'Memory', 'Failover', 'Labels and activity'].map((name) => (
               <th role="columnheader">{name}</th>
             ))}
+            <td role="cell" />
           </tr>
         </thead>
         <Body />

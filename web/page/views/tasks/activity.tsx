@@ -1,6 +1,6 @@
 // Uploads, tasks that are under way, and those that have failed or left notes lately.
 import { signal } from '@preact/signals';
-import { isUnderWay, operations } from '../../cluster';
+import { findRow, isUnderWay, operations } from '../../cluster';
 import { bytes, time } from '../../format';
 import type { Operation } from '../../gen/operation_pb';
 import { Explained, State } from '../../parts/show';
@@ -14,7 +14,14 @@ const MAX_LINES = 5;
 /** A task fails when its VM is deleted, which needs no attention. */
 const WAS_DELETED = ['VM_DELETED', 'VM_NOT_FOUND'];
 
-const dismissed = signal<string[]>([]);
+const [DISMISSED, MAX_DISMISSED] = ['dismissed', 50];
+
+const dismissed = signal(localStorage.getItem(DISMISSED)?.split(',') ?? []);
+
+function dismiss(id: string) {
+  dismissed.value = [...dismissed.value, id].slice(-MAX_DISMISSED);
+  localStorage.setItem(DISMISSED, dismissed.value.join());
+}
 
 export function Uploads() {
   if (!uploads.value.length) return null;
@@ -50,20 +57,26 @@ function Line({ operation }: { operation: Operation }) {
       {error && <Explained {...explain(error)} />}
       {!error && (hasEnded ? <span class="grows">{taskResult(operation)}</span> : <Progress of={operation} />)}
       {hasEnded && <span class="muted">{time(operation.updatedAtMs)}</span>}
-      {hasEnded && <button onClick={() => (dismissed.value = [...dismissed.value, id])}>Dismiss</button>}
+      {hasEnded && <button onClick={() => dismiss(id)}>Dismiss</button>}
       <CancelTask of={operation} />
     </li>
   );
 }
 
-/** Of the whole cluster, or only those that `isMeant`. */
-export function Activity({ isMeant = () => true }: { isMeant?: (operation: Operation) => boolean }) {
+interface Props {
+  /** Without it, those of the whole cluster. */
+  isMeant?: (operation: Operation) => boolean;
+  /** The list stays at the bottom of the window, and so moves nothing. */
+  isDocked?: boolean;
+}
+
+export function Activity({ isMeant = () => true, isDocked }: Props) {
   const all = operations.value.filter(isMeant);
   // A failure counts until the same thing is tried again. The newest come first.
   const isLatest = (one: Operation) =>
     one === all.find((other) => other.kind === one.kind && taskSubject(other) === taskSubject(one));
-  const isRecent = ({ id, updatedAtMs }: Operation) =>
-    Date.now() - Number(updatedAtMs) < FAILURES_SHOWN_MS && !dismissed.value.includes(id);
+  const isRecent = ({ id, vmId, updatedAtMs }: Operation) =>
+    Date.now() - Number(updatedAtMs) < FAILURES_SHOWN_MS && !dismissed.value.includes(id) && (!vmId || findRow(vmId));
   const shown = [
     ...all.filter(isUnderWay),
     ...all.filter((it) => it.error && !WAS_DELETED.includes(it.error.reason) && isRecent(it) && isLatest(it)),
@@ -71,7 +84,7 @@ export function Activity({ isMeant = () => true }: { isMeant?: (operation: Opera
   ];
   if (!shown.length) return null;
   return (
-    <ul class="activity card" aria-label="Active and failed tasks">
+    <ul class={`activity card ${isDocked ? 'docked' : ''}`} aria-label="Active and failed tasks">
       {shown.slice(0, MAX_LINES).map((operation) => (
         <Line key={operation.id} operation={operation} />
       ))}

@@ -33,6 +33,24 @@ const VERDICTS: Partial<Record<Finding_Verdict, [string, Tone]>> = {
   [Finding_Verdict.BAD]: ['failed', 'bad'],
 };
 
+export const verdictOf = (verdict: Finding_Verdict) => VERDICTS[verdict] ?? (['warning', 'warn'] as [string, Tone]);
+
+export const Findings = ({ of, label = 'Findings' }: { of: Finding[]; label?: string }) => (
+  <Table<Finding>
+    label={label}
+    items={of}
+    columns={{
+      Check: ({ check }) => check,
+      Verdict: ({ verdict }) => <State of={verdictOf(verdict)} />,
+      Details: ({ text, remedy }) => (
+        <>
+          {sentence(text)} {remedy && <strong>{sentence(remedy)}</strong>}
+        </>
+      ),
+    }}
+  />
+);
+
 export const TaskState = ({ of }: { of: Operation | OperationItem }) => (
   <State of={STATES[of.state] ?? ['queued', 'off']} />
 );
@@ -115,19 +133,7 @@ function TaskDialog({ id, known }: { id: string; known?: Operation }) {
         </p>
       )}
       <Facts of={facts} />
-      <Table<Finding>
-        label="Findings"
-        items={task.items.flatMap(({ findings }) => findings)}
-        columns={{
-          Check: ({ check }) => check,
-          Verdict: ({ verdict }) => <State of={VERDICTS[verdict] ?? ['warning', 'warn']} />,
-          Details: ({ text, remedy }) => (
-            <>
-              {sentence(text)} {remedy && <strong>{sentence(remedy)}</strong>}
-            </>
-          ),
-        }}
-      />
+      <Findings of={task.items.flatMap(({ findings }) => findings)} />
       <Table<OperationItem>
         label="Parts"
         items={task.items.filter(({ findings }) => !findings.length)}

@@ -10,6 +10,7 @@ import {
   PowerOff,
   RefreshCw,
   RotateCw,
+  SquareTerminal,
   Trash2,
   Zap,
 } from 'lucide';
@@ -19,7 +20,7 @@ import { hostState, namesOf } from '../../format';
 import { PatchGuestsRequest_Reboot as Reboot } from '../../gen/guest_pb';
 import { PowerVmsRequest_Action as PowerAction, type Vm, Vm_State } from '../../gen/vm_pb';
 import { attempt } from '../../notices';
-import { FormDialog, confirm, open } from '../../parts/dialog';
+import { FormDialog, TypeToConfirm, checkTyped, confirm, open } from '../../parts/dialog';
 import { Check, Field, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../parts/form';
 import { useLoaded } from '../../parts/load';
 import { type Action, Menu } from '../../parts/menu';
@@ -46,21 +47,29 @@ const now = (verb: string, call: (id: string) => Promise<unknown>) => (vms: Vm[]
 const asked = (verb: string, consequence: string, call: (id: string) => Promise<unknown>) => (vms: Vm[]) =>
   confirm(`${verb} ${namesOf(vms)}?`, consequence, verb, () => forDialog(vms, verb.toLowerCase(), call));
 
+/** One VM is easily started again. Several may have been selected by mistake. */
+const askedForSeveral = (verb: string, consequence: string, call: (id: string) => Promise<unknown>) => (vms: Vm[]) =>
+  (vms.length > 1 ? asked(verb, `${vms.length} VMs ${consequence}.`, call) : now(verb.toLowerCase(), call))(vms);
+
 const UNPLUGGED = 'This is like pulling the plug: data that the guest has not written to disk is lost.';
 export const start = now('start', (id) => api.vms.startVm({ id }));
 const resume = now('resume', (id) => api.vms.resumeVm({ id }));
-const pause = now('pause', (id) => api.vms.pauseVm({ id }));
-const shutDown = now('shut down', (id) => api.vms.stopVm({ id }));
-const reboot = now('reboot', (id) => api.vms.rebootVm({ id }));
-const restart = now('restart', (id) => api.vms.restartVm({ id }));
+const pause = askedForSeveral('Pause', 'stand still until you resume them', (id) => api.vms.pauseVm({ id }));
+const shutDown = askedForSeveral('Shut down', 'shut down, and stay off until you start them', (id) =>
+  api.vms.stopVm({ id }),
+);
+const reboot = askedForSeveral('Reboot', 'reboot at the same time', (id) => api.vms.rebootVm({ id }));
+export const restart = askedForSeveral('Restart', 'shut down and start again at the same time', (id) =>
+  api.vms.restartVm({ id }),
+);
 const reset = asked('Reset', UNPLUGGED, (id) => api.vms.resetVm({ id }));
 const powerOff = asked('Power off', UNPLUGGED, (id) => api.vms.stopVm({ id, force: true }));
 const rebootInTurn = (vms: Vm[]) =>
-  attempt(`reboot ${namesOf(vms)}`, () =>
+  confirm(`Reboot ${namesOf(vms)}?`, 'Each VM reboots when the one before is back.', 'Reboot', () =>
     api.vms.powerVms({ vms: vms.map(({ id }) => id), action: PowerAction.REBOOT }).then(showTask),
   );
 
-export function VmActions({ vms }: { vms: Vm[] }) {
+function actionsFor(vms: Vm[]) {
   const present = vms.filter((vm) => !vm.deleting);
   const inState = (...states: Vm_State[]) => present.filter((vm) => states.includes(vm.state));
   const offer = (label: string, icon: Action['icon'], those: Vm[], run: (vms: Vm[]) => unknown, isDangerous = false) =>
@@ -89,6 +98,21 @@ export function VmActions({ vms }: { vms: Vm[] }) {
     offer('Install updates…', PackageCheck, running, (vms) => open(<Patch vms={vms} />)),
     offer('Delete…', Trash2, present, (vms) => open(<Delete vms={vms} />), true),
   ];
+  const migrate =
+    hosts.peek().length > 1 && offer('Migrate…', ArrowRightLeft, movable, (vms) => open(<Migrate vms={vms} />));
+  return { stopped, power, migrate, more };
+}
+
+/** All that can be done to one VM, for its row. */
+export function rowActions(vm: Vm) {
+  const { power, migrate, more } = actionsFor([vm]);
+  const console = vm.pid > 0 && { label: 'Console', icon: SquareTerminal, run: () => go(`vms/${vm.id}/console`) };
+  const all: Action[] = [console, ...power, migrate, ...more].filter((action) => !!action);
+  return all.sort((one, other) => Number(!!one.isDangerous) - Number(!!other.isDangerous));
+}
+
+export function VmActions({ vms }: { vms: Vm[] }) {
+  const { stopped, power, migrate, more } = actionsFor(vms);
   return (
     <>
       {stopped.length === vms.length && (
@@ -97,8 +121,8 @@ export function VmActions({ vms }: { vms: Vm[] }) {
         </Button>
       )}
       <Menu label="Power" icon={Power} actions={power} />
-      {movable.length > 0 && hosts.peek().length > 1 && (
-        <Button icon={ArrowRightLeft} onClick={() => open(<Migrate vms={movable} />)}>
+      {migrate && (
+        <Button icon={ArrowRightLeft} onClick={migrate.run}>
           Migrate…
         </Button>
       )}
@@ -253,9 +277,12 @@ export function Recover({ vm }: { vm: Vm }) {
 }
 
 function Delete({ vms }: { vms: Vm[] }) {
-  const form = useForm({ keep: '' });
+  const form = useForm({ keep: '', typed: '' });
   const force = vms.some((vm) => vm.state !== STOPPED);
-  async function send({ keep }: typeof form.values) {
+  const losesData = !form.values.keep && vms.some(({ spec }) => spec?.disks.length);
+  const word = vms.length > 1 ? `delete ${vms.length} VMs` : losesData ? namesOf(vms) : '';
+  async function send({ keep, typed }: typeof form.values) {
+    if (word) checkTyped(word, typed);
     await forDialog(vms, 'delete', (id) => api.vms.deleteVm({ id, force, keepDisks: !!keep }));
     if (route.value[0] === 'vms') go('');
   }
@@ -267,6 +294,7 @@ function Delete({ vms }: { vms: Vm[] }) {
         Backups are kept.
       </p>
       <Check label="Keep the disks" {...form.field('keep')} />
+      {word && <TypeToConfirm word={word} form={form} />}
     </FormDialog>
   );
 }

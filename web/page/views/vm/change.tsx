@@ -9,8 +9,9 @@ import { some } from '../../format';
 import { type VmSpec, VmSpecSchema } from '../../gen/spec_pb';
 import type { Vm } from '../../gen/vm_pb';
 import { announce } from '../../notices';
-import { FormDialog, Report, open } from '../../parts/dialog';
+import { FormDialog, open } from '../../parts/dialog';
 import { type FormState, useForm } from '../../parts/form';
+import { PageError } from '../../words';
 import { fieldName } from '../../words/fields';
 
 const PREVIEW_AFTER_MS = 250;
@@ -89,7 +90,7 @@ export function useChange<T extends Values>(vm: Vm, change: Change<T>) {
       if (!request.updateMask.paths.length) return 'No changes to save.';
       const { atNextStart } = await api.vms.previewVmUpdate(request);
       await api.vms.updateVm(request);
-      return atNextStart.length ? 'Saved. Restart the VM from the Power menu to apply it.' : 'Saved.';
+      return atNextStart.length ? 'Saved. It takes effect when the VM is restarted.' : 'Saved.';
     },
   };
 }
@@ -105,21 +106,27 @@ interface ChangeDialogProps<T extends Values> extends Change<T> {
 
 function ChangeDialog<T extends Values>({
   vm,
+  loss,
   title,
   action = 'Save',
   isDangerous,
   Fields,
   ...change
-}: ChangeDialogProps<T> & { vm: Vm }) {
+}: ChangeDialogProps<T> & { vm: Vm; loss: string | false }) {
   const { form, preview, send } = useChange(vm, change);
   return (
     <FormDialog
       title={title}
       form={form}
       action={action}
-      send={(values) => send(values).then(announce)}
+      send={(values) => (loss ? Promise.reject(new PageError('Nothing was saved.')) : send(values).then(announce))}
       isDangerous={isDangerous}
     >
+      {loss && (
+        <p class="banner bad" role="alert">
+          {loss}
+        </p>
+      )}
       <Fields form={form} vm={vm} />
       {preview}
     </FormDialog>
@@ -128,15 +135,13 @@ function ChangeDialog<T extends Values>({
 
 /** The dialog follows the VM, so that it never saves on top of an outdated one. */
 export function openChange<T extends Values>(opened: Vm, props: ChangeDialogProps<T>) {
+  let known = opened;
   function Current() {
-    const vm = findRow(opened.id)?.vm.value ?? opened;
-    if (props.exists?.(vm.spec as VmSpec) === false)
-      return (
-        <Report title={props.title}>
-          <p>This device has been removed.</p>
-        </Report>
-      );
-    return <ChangeDialog vm={vm} {...props} />;
+    const vm = findRow(opened.id)?.vm.value;
+    const loss = !vm || vm.deleting ? 'VM' : props.exists?.(vm.spec as VmSpec) === false && 'device';
+    // What was typed stays, so that it can be copied.
+    if (vm && !loss) known = vm;
+    return <ChangeDialog vm={known} loss={loss && `Somebody has removed this ${loss} meanwhile.`} {...props} />;
   }
   open(<Current />);
 }

@@ -10,7 +10,7 @@ import { Field, useForm } from '../../parts/form';
 import { Menu } from '../../parts/menu';
 import { Button, Switch } from '../../parts/show';
 import { sentence } from '../../words';
-import { GuestPassword } from './password';
+import { GuestPassword } from './login';
 
 const RECONNECT_MS = 3000;
 

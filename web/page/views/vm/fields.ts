@@ -22,3 +22,7 @@ export function mistakesIn({ name, vcpus, memory, labels }: Record<'name' | 'vcp
 export function parseLabels(text: string): Record<string, string> {
   return Object.fromEntries(lines(text).map((line) => line.split(/\s*=\s*(.*)/, 2)));
 }
+
+export const wrongKeys = (text: string) =>
+  lines(text).some((key) => !/^(ssh-|ecdsa-|sk-)\S+ \S/.test(key)) &&
+  'Expected one SSH public key per line, such as “ssh-ed25519 AAAA…”.';

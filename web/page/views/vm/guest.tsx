@@ -14,7 +14,7 @@ import { isOperator } from '../../session';
 import { saveFile, sendFile } from '../../transfer';
 import { sentence } from '../../words';
 import { Patch } from './actions';
-import { GuestPassword } from './password';
+import { GuestPassword } from './login';
 
 /** Each check runs programs in the guest. */
 const CHECK_EVERY_MS = 30_000;

@@ -2,8 +2,20 @@
 import { Info, PowerOff, SquareTerminal } from 'lucide';
 import { useEffect } from 'preact/hooks';
 import { api } from '../../api';
-import { asShown, findRow, hosts, status } from '../../cluster';
-import { addresses, count, hostState, labelsOf, mebibytes, obstacleOf, osOf, some, time, vmState } from '../../format';
+import { asShown, findRow, hosts, lastEnded, status } from '../../cluster';
+import {
+  addresses,
+  count,
+  duration,
+  hostState,
+  labelsOf,
+  mebibytes,
+  obstacleOf,
+  osOf,
+  some,
+  time,
+  vmState,
+} from '../../format';
 import { type Replication, type Vm, Vm_State } from '../../gen/vm_pb';
 import { Charts } from '../../parts/charts';
 import { open } from '../../parts/dialog';
@@ -22,9 +34,12 @@ import { Backups } from './backups';
 import { Console } from './console';
 import { Guest } from './guest';
 import { Hardware } from './hardware';
+import { WaysIn } from './login';
 import { Options } from './options';
+import { Pending } from './pending';
 import { Snapshots } from './snapshots';
 
+const SLOWLY_MS = 30_000;
 const AGENT_STATES: Record<string, string> = {
   not_asked: 'no response yet',
   not_responding: 'not responding',
@@ -117,7 +132,11 @@ function Problems({ vm }: { vm: Vm }) {
   const { hosts = [], inSync = [] } = vm.replication ?? {};
   const isStuck =
     [Vm_State.PENDING, Vm_State.UNKNOWN, Vm_State.FAILED].includes(vm.state) && !inSync.length && hosts.length > 1;
-  const warnings = [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])];
+  const pending = vm.conditions.find(({ name }) => name === 'next-start' && isOperator.value);
+  const warnings = [
+    ...vm.conditions.filter((it) => it !== pending).map(({ text }) => text),
+    ...(vm.cloudInit?.errors ?? []),
+  ];
   const obstacle = obstacleOf(vm);
   return (
     <>
@@ -129,6 +148,7 @@ function Problems({ vm }: { vm: Vm }) {
           )}
         </p>
       )}
+      {pending && <Pending vm={vm} condition={pending.text} />}
       {warnings.map((text) => (
         <p key={text} class="banner warn">
           {sentence(text)}
@@ -145,15 +165,37 @@ function ReplicaProblem({ vm, replication }: { vm: Vm; replication: Replication 
   return <Explained text="catching up; the VM is protected when that is done" details={summary} />;
 }
 
+function LastBackup({ vm }: { vm: Vm }) {
+  const { data, failure } = useLoaded(() => api.backups.listBackupStates({}), [lastEnded(vm.id, 'backup')], SLOWLY_MS);
+  if (!data) return <>{failure ? 'unknown' : '…'}</>;
+  const states = data.states.filter(({ vmId }) => vmId === vm.id).sort((a, b) => Number(b.lastAtMs - a.lastAtMs));
+  const [newest, problem] = [states[0], states.find(({ problem }) => problem)?.problem];
+  return (
+    <>
+      <a href={`#/vms/${vm.id}/backups`}>
+        {newest?.lastAtMs ? `${time(newest.lastAtMs)}, to ${newest.target}` : 'never'}
+      </a>
+      {problem && <div class="problem">{sentence(problem)}</div>}
+    </>
+  );
+}
+
 function Summary({ vm }: { vm: Vm }) {
   const { spec, replication } = vm;
+  const hasAgent = vm.agent === 'responding' && vm.state === Vm_State.RUNNING;
+  const describe = async () => (hasAgent ? api.guests.describeGuest({ id: vm.id }) : undefined);
+  const guest = useLoaded(describe, [hasAgent, vm.pid], SLOWLY_MS).data;
   const reason = status.value?.unprotected.find((entry) => entry.vm === vm.name)?.reason;
   // The row of the replica says that, and its source is more recent.
   const unprotected = replication && /replica\b/.test(reason ?? '') ? '' : reason;
   const replicas = replication?.inSync.filter((host) => host !== vm.host) ?? [];
   const facts = {
     Address: addresses(vm).join('\n'),
-    'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,
+    'Log in': <WaysIn vm={vm} />,
+    System: hasAgent && guest?.os,
+    Uptime: hasAgent && guest && duration(guest.uptimeS * 1000n),
+    'Running since':
+      vm.state === Vm_State.RUNNING && !(hasAgent && guest) && vm.stateSinceMs > 0 && time(vm.stateSinceMs),
     Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)} memory`,
     Disks: spec?.disks.map(({ name, sizeMb }) => `${name}: ${mebibytes(sizeMb)}`).join('\n'),
     Failover:
@@ -179,6 +221,7 @@ function Summary({ vm }: { vm: Vm }) {
     ) : (
       !!spec?.disks.length && 'none (add one under Options)'
     ),
+    'Last backup': !!spec?.disks.length && <LastBackup vm={vm} />,
     'Live restore': vm.liveRestore,
     Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${location.hostname}:${port} → ${guestPort}`).join('\n'),
     'Guest agent': vm.pid > 0 && vm.state !== Vm_State.UNKNOWN && (AGENT_STATES[vm.agent] ?? vm.agent),

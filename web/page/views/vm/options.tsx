@@ -146,7 +146,8 @@ export function Options({ vm }: { vm: Vm }) {
             <Checks label="Always on the same host as" names={others} {...form.field('together_with')} />
           )}
         </details>
-        {vm.spec?.cloudInit && (
+        {/* A guest reads these only at its first boot. */}
+        {vm.spec?.cloudInit && !vm.incarnation && (
           <details>
             <summary>First-boot setup (cloud-init)</summary>
             <Field label="SSH keys" rows={3} {...form.field('ssh_keys')} />
