@@ -30,8 +30,14 @@ build = { create-missing = false, use-default-preprocessors = false }
 print.enable = false
 input-404 = ""
 no-section-label = true
-search = { use-boolean-and = true, chapter."CHANGELOG.md".enable = false }
+# A search for "won't" has the plain apostrophe.
+smart-punctuation = false
+[output.html.search]
+use-boolean-and = true
+boost-title = 4
 "#;
+/// The summary lists the pages from here on for developers. They would crowd the search of users.
+const FIRST_UNSEARCHED: &str = "- [Changelog]";
 
 pub fn run(checkout: &Checkout) -> Result<ExitCode> {
     println!("{}", build(checkout)?.join("index.html").display());
@@ -45,7 +51,15 @@ pub fn build(checkout: &Checkout) -> Result<PathBuf> {
     let (book, output) = (tempfile::tempdir_in(&checkout.target)?, checkout.target.join("manual"));
     let sources = book.path().join("src");
     stage_sources(&checkout.root, &sources)?;
-    fs::write(book.path().join("book.toml"), BOOK)?;
+    let summary = fs::read_to_string(sources.join("SUMMARY.md"))?;
+    let (_, last_pages) = summary
+        .split_once(FIRST_UNSEARCHED)
+        .context("the summary has no changelog")?;
+    let unsearched = between(last_pages, "(", ")").map(|page| format!("chapter.{page:?}.enable = false\n"));
+    fs::write(
+        book.path().join("book.toml"),
+        format!("{BOOK}{}", String::from_iter(unsearched)),
+    )?;
     let mut mdbook = Command::new(setup::MDBOOK.find(checkout)?);
     mdbook
         .env("MDBOOK_LOG", "warn")

@@ -38,7 +38,7 @@ pub fn check_deps_and_web(checkout: &Checkout) -> Result<()> {
     combine_results([
         check_dependencies(checkout),
         web::check(checkout),
-        manual::build(checkout).map(drop),
+        manual::build(checkout).and_then(|built| web::check_search(checkout, &built)),
     ])
 }
 

@@ -33,6 +33,14 @@ pub fn check(checkout: &Checkout) -> Result<()> {
     Ok(())
 }
 
+/// Fails unless the search of the built manual finds what users look for.
+pub fn check_search(checkout: &Checkout, manual: &Path) -> Result<()> {
+    let mut node = Command::new(setup::NODE.find(checkout)?);
+    node.current_dir(checkout.root.join("web"));
+    node.args(["--test-reporter=dot", "tests/search.test.mjs"]).arg(manual);
+    step::run("check the search of the manual", &mut node)
+}
+
 fn build(checkout: &Checkout, format: &str, into: &Path) -> Result<()> {
     let program = setup::NODE.find(checkout)?;
     let node = |script: &str| {

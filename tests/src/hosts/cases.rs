@@ -33,7 +33,9 @@ pub const THREE_HOSTS: &[Case] = &[
     ("debian-guest", |cluster, _| {
         cluster.run(0, "log_in_to_debian").map(drop)
     }),
-    ("guide-end", |cluster, _| cluster.type_guide(&guide()?.1)),
+    ("guide-end", |cluster, _| {
+        cluster.type_guide(&read_document("runbooks/dead-host.md")?)
+    }),
 ];
 
 /// Debian 12: two hosts and a witness.
@@ -47,15 +49,8 @@ pub const WITNESS: &[Case] = &[
     ("limited-kernel", limited_kernel),
 ];
 
-/// The second part removes a host for good.
-fn guide() -> Result<(String, String)> {
-    let text = read_document("runbooks/three-hosts-at-home.md")?;
-    let (first, second) = text.split_once("## 5. A host dies").context("the guide has changed")?;
-    Ok((first.to_owned(), second.to_owned()))
-}
-
 fn begin_guide(cluster: &Cluster, _: &mut Report) -> Result<()> {
-    cluster.type_guide(&guide()?.0)?;
+    cluster.type_guide(&read_document("runbooks/three-hosts-at-home.md")?)?;
     cluster.run(0, "plasmavmc vm delete first --force; create_db").map(drop)
 }
 
@@ -156,7 +151,7 @@ fn cold_start(cluster: &Cluster, report: &mut Report) -> Result<()> {
 }
 
 fn ups(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    let (guide, host) = (read_document("docs/HOSTS.md")?, cluster.db_host()?);
+    let (guide, host) = (read_document("docs/UPS.md")?, cluster.db_host()?);
     let command = guide
         .lines()
         .find(|line| line.starts_with("SHUTDOWNCMD"))

@@ -2,6 +2,9 @@
 
 use anyhow::{Result, bail, ensure};
 
+/// Emulated hosts need minutes to boot a guest.
+const CONDITION_TIMEOUT_S: u32 = 600;
+
 /// Where to run a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BlockTarget {
@@ -39,6 +42,15 @@ pub fn parse_blocks(text: &str) -> Result<Vec<CommandBlock>> {
                 None => bail!("line {}: nothing was run that could show this", index + 1),
             }
         }
+        if let Some(condition) = line
+            .strip_prefix("<!-- when: ")
+            .and_then(|rest| rest.strip_suffix(" -->"))
+        {
+            match blocks.last_mut() {
+                Some(block) => block.script = after_condition(condition, &block.script),
+                None => bail!("line {}: there is no block that could wait for this", index + 1),
+            }
+        }
         let Some(language) = line.strip_prefix("```") else {
             continue;
         };
@@ -64,6 +76,19 @@ pub fn parse_blocks(text: &str) -> Result<Vec<CommandBlock>> {
         });
     }
     Ok(blocks)
+}
+
+/// A reader waits and looks again. `<!-- when: CONDITION -->` below a block makes the test do that before the block.
+fn after_condition(condition: &str, script: &str) -> String {
+    let (comment, commands) = script
+        .split_once('\n')
+        .filter(|_| script.starts_with("# "))
+        .unwrap_or(("", script));
+    let wait = format!(
+        "given_up_at=$((SECONDS + {CONDITION_TIMEOUT_S}))\n\
+         until (set +o pipefail; {condition}) >/dev/null; do ((SECONDS < given_up_at)) || exit 1; sleep 0.2; done"
+    );
+    format!("{comment}\n{wait}\n{commands}")
 }
 
 fn parse_target(first: &str) -> BlockTarget {
@@ -110,6 +135,21 @@ mod tests {
         assert_eq!((found[0].script.as_str(), found[0].line), ("ls", 2));
         assert_eq!(found[0].expected_output, ["one", "two"]);
         assert!(found[1].expected_output.is_empty());
+    }
+
+    #[test]
+    fn a_block_waits_for_its_condition() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = "```sh\n# on alpha\ncat tries\n```\n<!-- when: echo >>tries; wc -l tries | grep -q 3 -->\n";
+        let script = parse_blocks(text).unwrap().remove(0).script;
+        assert!(script.starts_with("# on alpha\n"));
+        let mut bash = std::process::Command::new("bash");
+        let output = bash
+            .args(["-ec", &script])
+            .current_dir(directory.path())
+            .output()
+            .unwrap();
+        assert_eq!(output.stdout, b"\n\n\n");
     }
 
     #[test]

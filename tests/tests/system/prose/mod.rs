@@ -248,6 +248,11 @@ fn three_hosts(package: &Path) -> Result<DocsLab> {
 fn typed_on_three_hosts(runbook: &str) -> Result<(DocsLab, String)> {
     let package = package()?;
     let home = three_hosts(&package)?;
+    type_runbook(&home, runbook)?;
+    Ok((home, name_of(&package)?))
+}
+
+fn type_runbook(home: &DocsLab, runbook: &str) -> Result<()> {
     for block in commands(runbook)? {
         let first_line = block.script.lines().next().unwrap_or_default();
         match first_line
@@ -261,12 +266,13 @@ fn typed_on_three_hosts(runbook: &str) -> Result<(DocsLab, String)> {
             None => drop(home.run_block(&block).context(runbook.to_owned())?),
         }
     }
-    Ok((home, name_of(&package)?))
+    Ok(())
 }
 
 #[test]
 fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()> {
     let (home, package) = typed_on_three_hosts("runbooks/three-hosts-at-home.md")?;
+    type_runbook(&home, "runbooks/dead-host.md")?;
     vms_leave_at_a_shutdown(&home)?;
     no_step_of_the_package_touches_a_vm(&home, &package)
 }
