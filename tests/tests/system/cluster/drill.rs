@@ -51,7 +51,8 @@ mod slow {
 
     use super::*;
 
-    const ADD_TARGET: &str = "mkdir nas; plasmavmc backup target add nas $LAB/nas/backups >key; plasmavmc backup target confirm nas <key";
+    const ADD_TARGET: &str =
+        "mkdir nas; plasmavmc backup target add nas $LAB/nas/backups >key; plasmavmc backup target confirm nas <key";
     /// ext4 on an image, with these options for the mount. `$IMAGE` is there already.
     const MOUNT_SPARE: &str = "mount -o loop$OPTIONS $IMAGE ${POOL%/*}/spare";
 
