@@ -32,7 +32,7 @@ async function check(day, who, headline, colour, ...advice) {
     assert.equal(await title.evaluate((it) => getComputedStyle(it).color), COLOURS[colour]);
     const { y, height } = await verdict.boundingBox();
     assert(y + height < size.height, `${day}: the advice does not fit on the screen`);
-    assert.equal(await verdict.locator('.primary').count(), 0, 'a new VM is not the next thing to do');
+    assert.equal(await verdict.getByText('New VM').count(), 0, 'a new VM is not the next thing to do');
     await shoot(who, `day-${day}${suffix}`);
   }
 }
@@ -98,7 +98,7 @@ step('backups fail', async () => {
     page,
     'Backups are failing. All 3 VMs running.',
     'amber',
-    /backup of VM \w+ to nas is failing.* The same goes for \w+ and \w+/,
+    /backup of VM \w+ to nas is failing.* This also affects \w+ and \w+/,
   );
   await page.getByRole('region', { name: 'Backed up' }).getByText('Backups are failing').waitFor();
   await cli('backup plan delete nightly');

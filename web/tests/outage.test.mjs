@@ -174,7 +174,7 @@ step('the forecast names the VMs that a lost quorum would pause', async () => {
   await cli('vm create cache --vcpus 1 --memory 128M --prefer-host h3 --wait=agent', { more: lab.micro });
   await untilVm('cache', 'with a lease', ({ leased }) => leased);
   await page.opensView('Overview');
-  await page.row('cache').getByText('on hold').waitFor();
+  await page.row('cache').getByText('not possible now').waitFor();
   await page.presses('What if? h1 fails');
   await page.sees(/If h1 fails: cache( and db)? (is|are) paused until a host is back/);
   await cli('vm delete cache --force --yes');

@@ -68,6 +68,7 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
         }
         return Ok("powering off".to_owned());
     }
+    item.report_progress("rebooting");
     let reboot = || async {
         let request = SwitchPowerRequest {
             boot_id: power.boot.boot_id.clone(),

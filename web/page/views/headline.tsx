@@ -50,6 +50,16 @@ const text = computed(() => current.value?.text ?? 'Loading cluster status…');
 const advice = computed(() => current.value?.advice ?? '');
 const tone = computed(() => current.value?.tone ?? 'off');
 
+/** Beside a problem, the button would look like the remedy, so it then goes to the list of VMs. */
+export function NewVmButton({ isInHeadline = false }) {
+  if (!isOperator.value || lost.value || !hasQuorum.value || isInHeadline !== (tone.value === 'good')) return null;
+  return (
+    <a class={`button ${isInHeadline ? 'primary' : ''}`} href="#/new">
+      <Icon of={Plus} /> New VM
+    </a>
+  );
+}
+
 function Card({ children }: { children: ComponentChildren }) {
   const isCutOff = !!lost.value || !hasQuorum.value;
   return (
@@ -62,11 +72,7 @@ function Card({ children }: { children: ComponentChildren }) {
         ))}
         {isCutOff && <OtherHosts />}
       </div>
-      {isOperator.value && !isCutOff && (
-        <a class={`button ${tone.value === 'good' ? 'primary' : ''}`} href="#/new">
-          <Icon of={Plus} /> New VM
-        </a>
-      )}
+      <NewVmButton isInHeadline />
     </section>
   );
 }

@@ -43,6 +43,7 @@ function running(vms: Vm[]): Summary {
     const text = stopped ? `${count(stopped, 'stopped VM')} not counted` : vms.length ? 'Every VM is up' : 'No VMs yet';
     return { ...counts, tone: wanted.length ? 'good' : 'off', text };
   }
+  const isFull = status.peek()?.problems.some(({ topic, vm }) => topic === Problem_Topic.SPACE && vm === first.name);
   const start = () => forEachVm(failed, 'start', (id) => api.vms.startVm({ id }));
   return {
     ...counts,
@@ -50,7 +51,12 @@ function running(vms: Vm[]): Summary {
     text: [...Map.groupBy(missing, (vm) => vmState(vm)[0])]
       .map(([state, vms]) => `${namesOf(vms)}: ${state}`)
       .join('; '),
-    remedy: failed.length && isOperator.value ? ['Start again', start] : show(first, ''),
+    remedy:
+      failed.length && isOperator.value
+        ? ['Start again', start]
+        : isFull
+          ? ['Show storage', () => go('storage')]
+          : show(first, ''),
   };
 }
 

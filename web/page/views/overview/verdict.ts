@@ -33,7 +33,7 @@ function describeOnce(problems: Problem[]): string[] {
   }
   return [...groups.values()].map(([first, ...rest]) => {
     const others = rest.flatMap(({ text }) => VM_NAME.exec(text)?.[1] ?? []);
-    return `${describe(first!)}${others.length ? ` The same goes for ${some(others)}.` : ''}`;
+    return `${describe(first!)}${others.length ? ` This also affects ${some(others)}.` : ''}`;
   });
 }
 
@@ -95,14 +95,14 @@ function withoutQuorum({ members, answeredBy }: ClusterStatus, all: Vm[]): Verdi
     return vms.length > 0 && `${text}: ${namesOf(vms)}.`;
   };
   const advice = [
+    missing.length >= needed &&
+      `Either ${some(missing)} are down, or ${answeredBy} is cut off from them. Try another host first: if its page works, only ${answeredBy} needs repair.`,
     reachable < needed
       ? `Check the power and the network of ${some(missing)}. As soon as ${needed} hosts are in contact, the cluster goes on by itself. Until then, nothing can be changed.`
       : 'Enough hosts are reachable, and they are choosing a leader. If this lasts, check their disks and their logs.',
     tell(Vm_State.FROZEN, 'Frozen (paused) until then, so that no VM can run twice'),
     tell(Vm_State.UNKNOWN, 'On a host that does not respond'),
     tell(Vm_State.RUNNING, 'Without failover, and so not frozen'),
-    missing.length >= needed &&
-      `If only ${answeredBy} is cut off from the network, the other hosts carry on, and have restarted its protected VMs.`,
   ];
   const text = `Only ${reachable} of ${voters.length} hosts ${reachable > 1 ? 'are' : 'is'} reachable. `;
   return {

@@ -12,6 +12,7 @@ import { Icon, OsLogo } from '../../parts/icons';
 import { Menu } from '../../parts/menu';
 import { Bar, Chips, Empty, Filter, State } from '../../parts/show';
 import { isOperator } from '../../session';
+import { NewVmButton } from '../headline';
 import { sentence } from '../../words';
 import { matches } from '../search';
 import { VmActions, rowActions } from '../vm/actions';
@@ -37,7 +38,8 @@ export function Protection({ vm }: { vm: Vm }) {
   if (!hasQuorum.value || !vm.powerOn || !vm.host || vm.state === Vm_State.UNKNOWN || isRestoreTest(vm)) return null;
   if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
   // The VM itself is ready for a failover, but the cluster is not.
-  if (isProtected(vm) && !canFailOver.value) return <State of={[isOutage() ? 'on hold' : 'needs 3 hosts', 'warn']} />;
+  if (isProtected(vm) && !canFailOver.value)
+    return <State of={[isOutage() ? 'not possible now' : 'needs 3 hosts', 'warn']} />;
   return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 
@@ -108,6 +110,7 @@ function Toolbar() {
           <VmActions vms={selected.value.map((row) => row.vm.value)} />
         </div>
       )}
+      {!selected.value.length && <NewVmButton />}
     </div>
   );
 }
