@@ -106,7 +106,7 @@ mod slow {
                 run(cluster, 0, ADD_TARGET).await?;
                 let closed =
                     "nft 'add table inet planted; add chain inet planted in { type filter hook input priority 0; };
-                add rule inet planted in tcp dport != { 50051, 50052 } tcp flags syn drop'; ip link set eth0 mtu 1400";
+                add rule inet planted in tcp dport != { 50051, 50052 } tcp flags & (syn|ack) == syn drop'; ip link set eth0 mtu 1400";
                 run(cluster, 2, closed).await?;
                 cluster.lab()[1].hide_directory(&cluster.lab().directory().join("nas"))?;
                 let script = r#"if plasmavmc cluster drill >result; then exit 1; fi; cat result
@@ -249,7 +249,9 @@ mod slow {
                 sync -f ${POOL%/*}/spare; sync -f $POOL
                 says 'db .*restarts within seconds' plasmavmc cluster drill --pull-the-plug h3 --move-vms --no-wait
                 plasmavmc cluster drill --last --no-wait >id; step 'pull the plug of this host now'
-                plasmavmc vm get db | grep ^qemu >before; soon test -s ${POOL%/*}/spare/.drill"#;
+                plasmavmc vm get db | grep ^qemu >before
+                has_200_writes() { (($(od -An -tu8 -j$((200 * 4096)) -N8 ${POOL%/*}/spare/.drill) + 0 >= 200)); }
+                soon has_200_writes"#;
                 run(cluster, 2, script).await?;
                 cluster.lab()[2].power_cut()?;
                 run(cluster, 0, "step 'switch this host on again'").await?;
@@ -257,7 +259,7 @@ mod slow {
                 cluster.lab()[2].assign_identity()?;
                 run(cluster, 2, &format!("{LYING_DISK}; {MOUNT_SPARE}")).await?;
                 cluster.start_server(2, &[])?;
-                let script = r#"if last; then exit 1; fi; cat result; diff before <(plasmavmc vm get db | grep ^qemu) >&2
+                let script = r#"if last; then cat result; exit 1; fi; cat result; diff before <(plasmavmc vm get db | grep ^qemu) >&2
                 shows 'failover +ok +the VM wrote again after [5-7]\.. s, on h[12]' 'flushed writes +ok' \
                     'h3: pool default +ok +it has kept' 'h3: pool spare +FAILED +its disk lies' 'power-loss protection'"#;
                 println!("{}", run(cluster, 0, script).await?);
