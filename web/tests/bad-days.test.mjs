@@ -60,7 +60,6 @@ step('all is well', async () => {
 
 step('a pool is full', async () => {
   await onHost(1, `fallocate -l 256M ${pool}/filler; mount -o remount,size=272m ${pool}`);
-  await guest('photos', 'setsid dd if=/dev/urandom of=/dev/vda bs=1M count=32 oflag=direct >/dev/null 2>&1 &');
   await check(
     'full-pool',
     page,
@@ -74,7 +73,7 @@ step('a pool is full', async () => {
 });
 
 step('a copy is damaged', async () => {
-  await guest('photos', 'while pidof dd; do sleep 0.1; done; dd if=/dev/urandom of=/dev/vda bs=1M count=4 conv=fsync');
+  await guest('photos', 'dd if=/dev/urandom of=/dev/vda bs=1M count=4 conv=fsync');
   await cli('vm snapshot create photos one');
   await cli('vm scrub photos');
   await onHost(

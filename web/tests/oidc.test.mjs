@@ -111,6 +111,9 @@ step('the manual is searched', async () => {
   await page.goto(`${origins[0]}/docs`);
   await page.keyboard.press('s');
   await page.getByRole('searchbox').pressSequentially('witness arm64');
-  await page.getByRole('link', { name: /A witness on arm64/ }).click();
+  await page
+    .getByRole('link', { name: /Install a witness on a Raspberry Pi/ })
+    .first()
+    .click();
   await page.sees('These steps are untried');
 });
