@@ -70,7 +70,7 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
         .column("ADDRESS", |vm| ipv4_addresses(vm).join(","))
         .column("VCPUS", |vm| Cell::number(spec(vm).vcpus))
         .column("MEMORY", |vm| Cell::number(format_size_mb(spec(vm).memory_mb)))
-        .column("AGENT", |vm| agent_text(vm))
+        .column("AGENT", agent_text)
         .column("AGE", |vm| age(now_ms, vm.created_at_ms));
     if wide {
         table = table

@@ -122,6 +122,7 @@ pub fn write_ledgers(pools: &Arc<Pools>) -> mpsc::Receiver<Result<LedgerWrite, S
                 if sender.blocking_send(Ok(LedgerWrite { pool, number })).is_err() {
                     break;
                 }
+                #[expect(clippy::disallowed_methods, reason = "it paces a thread of its own")]
                 std::thread::sleep(WRITE_INTERVAL);
             }
             Ok(())
