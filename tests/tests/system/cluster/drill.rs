@@ -14,6 +14,9 @@ const FUNCTIONS: &str = r#"
     step() { soon says "^step .*$1" plasmavmc op get $(<id); }
 "#;
 
+const ADD_TARGET: &str =
+    "mkdir nas; plasmavmc backup target add nas $LAB/nas/backups >key; plasmavmc backup target confirm nas <key";
+
 async fn run(cluster: &NamespaceCluster, host: usize, script: &str) -> Result<String> {
     run_script(cluster, host, &format!("{FUNCTIONS}{script}")).await
 }
@@ -51,16 +54,8 @@ mod slow {
 
     use super::*;
 
-    const ADD_TARGET: &str =
-        "mkdir nas; plasmavmc backup target add nas $LAB/nas/backups >key; plasmavmc backup target confirm nas <key";
     /// ext4 on an image, with these options for the mount. `$IMAGE` is there already.
     const MOUNT_SPARE: &str = "mount -o loop$OPTIONS $IMAGE ${POOL%/*}/spare";
-
-    /// The host that runs the open drill.
-    async fn runner(cluster: &NamespaceCluster, observer: usize) -> Result<usize> {
-        let script = "soon says '^host +h' plasmavmc op get $(<id); plasmavmc op get $(<id) | sed -n 's/^host  *//p'";
-        cluster.host_index(run(cluster, observer, script).await?.trim())
-    }
 
     /// A cluster whose host h3 has its spare pool on an image that `prepare` makes.
     fn with_spare_image(cluster: Result<NamespaceCluster>, prepare: &str) -> Result<NamespaceCluster> {
@@ -156,69 +151,6 @@ mod slow {
     }
 
     #[test]
-    fn a_drill_that_is_killed_or_cancelled_at_any_step_leaves_nothing() {
-        const STEPS: [&str; 7] = [
-            "check h2",
-            "create drill-",
-            "migrate drill-",
-            "kill a test VM",
-            "snapshot a test VM",
-            "backup a test VM",
-            "clean up",
-        ];
-        let until = |step: &str| {
-            format!(r"POLL_S=0.05; soon says '{step}.*: in progress|^state +(done|failed)' plasmavmc op get $(<id)")
-        };
-        with(NamespaceCluster::build_rebootable(3), async |cluster| {
-            run(
-                cluster,
-                0,
-                &format!("{ADD_TARGET}; plasmavmc cluster drill --no-wait >id"),
-            )
-            .await?;
-            let host = runner(cluster, 0).await?;
-            for step in STEPS {
-                run(cluster, (host + 1) % 3, &until(step)).await?;
-                cluster.restart_server(host, &[]).await?;
-            }
-            println!(
-                "{}",
-                run(cluster, 1, "last; cat result; lacks 'FAILED|left out'").await?
-            );
-            check_nothing_is_left(cluster).await?;
-
-            for step in &STEPS[1..6] {
-                let script = format!(
-                    "plasmavmc cluster drill --no-wait >id; {}; plasmavmc op cancel $(<id); last || true",
-                    until(step)
-                );
-                run(cluster, 0, &script).await?;
-                check_nothing_is_left(cluster).await.context(*step)?;
-            }
-
-            // Its host stays off until another one has ended it.
-            run(
-                cluster,
-                0,
-                &format!("plasmavmc cluster drill --no-wait >id; {}", until(STEPS[5])),
-            )
-            .await?;
-            let host = runner(cluster, 0).await?;
-            cluster.lab()[host].power_cut()?;
-            println!("{}", run(cluster, (host + 1) % 3, "last || true; cat result").await?);
-            cluster.boot_host(host)?;
-            cluster.until_formed(host, 3).await?;
-            run(
-                cluster,
-                0,
-                "is_gone() { lacks drill <(plasmavmc vm list 2>&1); }; soon is_gone",
-            )
-            .await?;
-            check_nothing_is_left(cluster).await
-        });
-    }
-
-    #[test]
     fn the_call_to_pull_the_plug_is_withdrawn_when_it_becomes_dangerous() {
         with(NamespaceCluster::build(3), async |cluster| {
             let begin = "plasmavmc cluster drill --pull-the-plug h3 --move-vms --no-wait >id; step 'pull the plug'";
@@ -280,5 +212,83 @@ mod slow {
                 check_nothing_is_left(cluster).await
             },
         );
+    }
+}
+
+mod interrupted {
+    mod slow {
+        use anyhow::Context;
+
+        use super::super::*;
+
+        /// The host that runs the open drill.
+        async fn runner(cluster: &NamespaceCluster, observer: usize) -> Result<usize> {
+            let script =
+                "soon says '^host +h' plasmavmc op get $(<id); plasmavmc op get $(<id) | sed -n 's/^host  *//p'";
+            cluster.host_index(run(cluster, observer, script).await?.trim())
+        }
+
+        #[test]
+        fn a_drill_that_is_killed_or_cancelled_at_any_step_leaves_nothing() {
+            const STEPS: [&str; 7] = [
+                "check h2",
+                "create drill-",
+                "migrate drill-",
+                "kill a test VM",
+                "snapshot a test VM",
+                "backup a test VM",
+                "clean up",
+            ];
+            let until = |step: &str| {
+                format!(r"POLL_S=0.05; soon says '{step}.*: in progress|^state +(done|failed)' plasmavmc op get $(<id)")
+            };
+            with(NamespaceCluster::build_rebootable(3), async |cluster| {
+                run(
+                    cluster,
+                    0,
+                    &format!("{ADD_TARGET}; plasmavmc cluster drill --no-wait >id"),
+                )
+                .await?;
+                let host = runner(cluster, 0).await?;
+                for step in STEPS {
+                    run(cluster, (host + 1) % 3, &until(step)).await?;
+                    cluster.restart_server(host, &[]).await?;
+                }
+                println!(
+                    "{}",
+                    run(cluster, 1, "last; cat result; lacks 'FAILED|left out'").await?
+                );
+                check_nothing_is_left(cluster).await?;
+
+                for step in &STEPS[1..6] {
+                    let script = format!(
+                        "plasmavmc cluster drill --no-wait >id; {}; plasmavmc op cancel $(<id); last || true",
+                        until(step)
+                    );
+                    run(cluster, 0, &script).await?;
+                    check_nothing_is_left(cluster).await.context(*step)?;
+                }
+
+                // Its host stays off until another one has ended it.
+                run(
+                    cluster,
+                    0,
+                    &format!("plasmavmc cluster drill --no-wait >id; {}", until(STEPS[5])),
+                )
+                .await?;
+                let host = runner(cluster, 0).await?;
+                cluster.lab()[host].power_cut()?;
+                println!("{}", run(cluster, (host + 1) % 3, "last || true; cat result").await?);
+                cluster.boot_host(host)?;
+                cluster.until_formed(host, 3).await?;
+                run(
+                    cluster,
+                    0,
+                    "is_gone() { lacks drill <(plasmavmc vm list 2>&1); }; soon is_gone",
+                )
+                .await?;
+                check_nothing_is_left(cluster).await
+            });
+        }
     }
 }
