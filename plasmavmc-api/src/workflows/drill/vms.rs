@@ -21,7 +21,8 @@ use crate::vms::create::VmCreation;
 use crate::{ApiError, health};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a problem must last until a step no longer waits for its VM.
+/// How long a problem must last until a step no longer waits for its VM, beyond the time in which the cluster
+/// itself waits for a host.
 const OBSTACLE_TIME: Duration = Duration::from_secs(10);
 /// So many writes lie between a snapshot and the revert, so that one that does nothing is noticed.
 const LATER_WRITES: u32 = 5;
@@ -85,7 +86,8 @@ impl Drill<'_> {
             let problems = health::problems(self.item.member);
             let obstacle = drill::obstacle(problems.values(), vm);
             blocked_at = obstacle.map(|_| blocked_at.unwrap_or_else(Instant::now));
-            if began.elapsed() >= STEP_TIMEOUT || blocked_at.is_some_and(|at| at.elapsed() >= OBSTACLE_TIME) {
+            let patience = OBSTACLE_TIME + self.view(|view| Duration::from_millis(view.timings().failover_after_ms));
+            if began.elapsed() >= STEP_TIMEOUT || blocked_at.is_some_and(|at| at.elapsed() >= patience) {
                 let problem = obstacle.or_else(|| problems.values().find(|it| it.subject == Subject::Vm(vm)));
                 let late = || Verdict::Bad.of(&self.name, "its VM does not get ready: its events show why");
                 return Err(Stop::Found(
