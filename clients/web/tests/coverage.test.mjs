@@ -78,3 +78,15 @@ test('no text names a flag or a command, except the equivalent one', () => {
   const naming = lines.filter((line) => /\s--[a-z]|plasmavmc [a-z]/.test(line) && !showsCommands.test(line));
   assert.deepEqual(naming, []);
 });
+
+test('each everyday task has its step in a proof', () => {
+  const proofs = readFileSync('../../tests/proofs.toml', 'utf8');
+  const rows = [
+    ...readFileSync('../../docs/DEVELOPING-WEB.md', 'utf8').matchAll(/^\| .*? \| `(page-\w+)` \| (.*?) \|/gm),
+  ];
+  assert.equal(rows.length, 36);
+  for (const [, proof, step] of rows) {
+    const [, script] = new RegExp(`name = "${proof}"\n.*\nrun = "torture page (.*)"`).exec(proofs);
+    assert(readFileSync(script, 'utf8').includes(`\nstep('${step}',`), `${script} has no step "${step}"`);
+  }
+});

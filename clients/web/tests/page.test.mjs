@@ -1,6 +1,7 @@
 // The page in Chromium, against three hosts: every view, with small guests. tasks.test.mjs has the longer tasks.
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
+import { createHash } from 'node:crypto';
 import { once } from 'node:events';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { get } from 'node:https';
@@ -193,6 +194,18 @@ step('a VM has charts, migrates and reboots', async () => {
   await page.confirms('Close');
 });
 
+step('the charts of a VM outlast its restart', async () => {
+  await cli('vm stop web --force');
+  const stoppedAt = new Date();
+  await cli('vm start web --wait=agent');
+  await page.reload();
+  await page.opens('web', 'Summary');
+  const chart = page.locator('.chart', { hasText: 'CPU' });
+  await chart.getByText(/% used/).waitFor();
+  await chart.locator('.u-over').hover({ position: { x: 1, y: 20 } });
+  assert(new Date(await chart.locator('time').getAttribute('datetime')) < stoppedAt);
+});
+
 step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.opensView('Overview');
   await page.getByLabel('Filter VMs').fill('by-');
@@ -294,6 +307,23 @@ step('an ISO is uploaded, boots and is ejected', async () => {
     (it) => !it.spec.cdroms[0].image && it.observed_generation === it.generation,
   );
   await cli('vm delete from-iso --yes --force');
+});
+
+step('an ISO is downloaded from a URL', async () => {
+  const sha256 = createHash('sha256')
+    .update(readFileSync(bootableIso('publisher/rescue.iso')))
+    .digest('hex');
+  await page.opensView('Images');
+  await page.begins('Download from URL');
+  await page.fills({ URL: `http://${lab.publisher}/rescue.iso` });
+  await page.presses('Download');
+  await page.sees('Enter the checksum, or allow a download without one.');
+  await page.fills({ 'SHA-256': sha256 });
+  await audit(page);
+  await page.confirms('Download');
+  await page.getByRole('button', { name: 'New VM from rescue', exact: true }).waitFor();
+  assert((await json('image list')).find(({ name }) => name === 'rescue').iso);
+  await cli('image delete rescue');
 });
 
 step('images, networks and pools are added and deleted', async () => {
@@ -523,8 +553,13 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
   await audit(page);
 });
 
-step('a host shows its hardware, and the doctor checks all hosts', async () => {
+step('a host shows its load and its hardware, and the doctor checks all hosts', async () => {
   await page.opens('h2');
+  await page
+    .locator('.chart', { hasText: 'Memory' })
+    .getByText(/[1-9]\d* % used/)
+    .waitFor();
+  await page.getByRole('img', { name: 'Chart: CPU' }).waitFor();
   await page.sees(readFileSync('/proc/sys/kernel/osrelease', 'utf8').trim());
   await page
     .getByRole('group', { name: 'Network cards' })

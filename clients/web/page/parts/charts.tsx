@@ -134,7 +134,11 @@ function Chart({ kind, points, range }: { kind: Kind; points: Point[]; range: [n
     <figure class="chart card">
       <figcaption>
         <strong>{kind.title}</strong>
-        {pointer.value !== undefined && <time class="muted">{time(atS * 1000)}</time>}
+        {pointer.value !== undefined && (
+          <time class="muted" dateTime={new Date(atS * 1000).toISOString()}>
+            {time(atS * 1000)}
+          </time>
+        )}
         {period &&
           lines.map(([name, value], index) => (
             <span class={`legend line${index}`}>
