@@ -1,9 +1,11 @@
 //! Stores an operation on disks or a repository, for the host that carries it out.
 
 use plasmavmc_core::snapshots::VmDisks;
+use plasmavmc_core::snapshots::disk_move::check_stays_protected;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
-use plasmavmc_types::{DiskTask, HostId, Task, VmId};
+use plasmavmc_store::new_operation_id;
+use plasmavmc_types::{DiskTask, HostId, PoolName, Task, VmId};
 
 use crate::operations::get_cached;
 use crate::requests::IdempotencyKey;
@@ -32,13 +34,7 @@ pub async fn submit(
                 vm,
                 work: DiskTask::Move { disks, pool },
                 ..
-            } => {
-                let write = backend.scope.charge_move_quota(view, *vm, disks, pool, write)?;
-                // Refuses now what the host would refuse in its first step.
-                let (found, voters) = (VmDisks::for_vm(view, *vm)?, *backend.voters.borrow());
-                found.moved_spec(&found.admit_move(id, disks, pool)?, voters)?;
-                write
-            }
+            } => backend.scope.charge_move_quota(view, *vm, disks, pool, write)?,
             _ => write,
         };
         let write = vm.into_iter().fold(write, |write, vm| key.record(write, vm, Some(id)));
@@ -66,11 +62,23 @@ pub async fn move_disks(backend: &Backend, mut request: api::MoveVmDisksRequest)
         .iter()
         .map(|name| name.parse())
         .collect::<Result<_, _>>()?;
-    let work = DiskTask::Move {
-        disks: Vec::from_iter(disks),
-        pool: request.pool.parse()?,
-    };
-    submit_for_vm(backend, (&key, &request.id), |_| Ok(work.clone())).await
+    let (disks, pool): (_, PoolName) = (Vec::from_iter(disks), request.pool.parse()?);
+    submit_for_vm(backend, (&key, &request.id), |view| {
+        // Refuses now what the host would refuse in its first step.
+        let found = VmDisks::for_vm(view, backend.find_vm(view, &request.id)?)?;
+        let work = DiskTask::Move {
+            disks: disks.clone(),
+            pool: pool.clone(),
+        };
+        found.admit_operation(&work)?;
+        let record = found.admit_move(new_operation_id(), &disks, &pool)?;
+        let moved = found.moved_spec(&record, *backend.voters.borrow())?;
+        if !request.allow_unprotected {
+            check_stays_protected(&moved)?;
+        }
+        Ok(work)
+    })
+    .await
 }
 
 pub fn disk_task(view: &ClusterView, vm: VmId, work: DiskTask) -> Result<Task, ApiError> {

@@ -61,6 +61,19 @@ pub fn copies_content(view: &ClusterView, record: &DiskMove) -> bool {
         || sources.any(|volume| !view.pool_capabilities(&volume.pool).has_layers)
 }
 
+/// Refuses a move after which the VM needs a new replica. The caller may accept that.
+pub fn check_stays_protected(moved: &VmSpec) -> Result<(), Rejection> {
+    if !moved.is_replicated() {
+        return Ok(());
+    }
+    let message = format!(
+        "after this move, the replica of VM {} is made anew. Until all of its disks have been sent to the other host, \
+         they have only one copy, and the VM cannot fail over. Back it up, and confirm that",
+        moved.name
+    );
+    Err(rejection(Reason::WouldBeUnprotected, message).with_detail("vm", &moved.name))
+}
+
 /// Whether a VM has such a move.
 pub(super) fn is_copying_content(view: &ClusterView, vm: &VmView) -> bool {
     vm.disk_move().is_some_and(|record| copies_content(view, record))

@@ -380,7 +380,7 @@ impl Lane<'_> {
         let mut pools = self.walk.world.pools();
         pools.retain(|pool| Some(*pool) != first_pool(vm));
         match action {
-            Action::MoveDisk => format!("vm move-disk {name} {}", self.one_of(&pools)),
+            Action::MoveDisk => format!("vm move-disk {name} {} --allow-unprotected", self.one_of(&pools)),
             Action::MigrateCold => format!("vm migrate {name} {} --cold", host.unwrap_or_default()),
             _ => format!("vm migrate {name} {}", host.unwrap_or_default()),
         }

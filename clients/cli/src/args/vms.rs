@@ -155,8 +155,7 @@ pub enum VmCommand {
     Snapshot(super::SnapshotCommand),
     /// Move the disks of a VM, with their snapshots, to another pool
     ///
-    /// The VM keeps running. A replicated VM gets a new replica afterwards, and is not protected
-    /// until that is in sync. Stop the VM to move disks into or out of Ceph, or to move the first
+    /// The VM keeps running. Stop the VM to move disks into or out of Ceph, or to move the first
     /// disk of a VM with UEFI or a TPM.
     #[command(
         after_help = "Examples:\n  plasmavmc vm move-disk web fast\n  plasmavmc vm move-disk web archive --disk logs"
@@ -169,6 +168,9 @@ pub enum VmCommand {
         /// Move only this disk; can be repeated
         #[arg(long = "disk", value_name = "NAME")]
         disks: Vec<String>,
+        /// Accept that a replicated VM has one copy of its disks and cannot fail over, until its new replica is in sync
+        #[arg(long)]
+        allow_unprotected: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },

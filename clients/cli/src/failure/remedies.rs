@@ -58,6 +58,12 @@ fn templates(reason: Reason) -> &'static [&'static str] {
             "check the guest: plasmavmc vm console {vm}",
             "then run this command again",
         ],
+        _ => disk_templates(reason),
+    }
+}
+
+fn disk_templates(reason: Reason) -> &'static [&'static str] {
+    match reason {
         Reason::DiskIsRaw => &[
             "stop it: plasmavmc vm stop {vm}",
             "then convert it: plasmavmc vm clone {vm} NAME",
@@ -70,6 +76,10 @@ fn templates(reason: Reason) -> &'static [&'static str] {
         Reason::UndoExists => &[
             "to delete those disks, add --discard-undo",
             "to get them back: plasmavmc vm snapshot revert {vm} undo",
+        ],
+        Reason::WouldBeUnprotected => &[
+            "to back it up: plasmavmc backup create {vm}",
+            "to move the disks, add --allow-unprotected",
         ],
         Reason::LossNotAccepted => &["to accept the loss, add --accept-loss"],
         _ => access_templates(reason),

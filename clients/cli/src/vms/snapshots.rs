@@ -22,12 +22,14 @@ pub async fn move_disks(
     vm: String,
     pool: String,
     disks: Vec<String>,
+    allow_unprotected: bool,
     wait: WaitArgs,
 ) -> Result<(), Failure> {
     let request = MoveVmDisksRequest {
         id: vm.clone(),
         pool,
         disks,
+        allow_unprotected,
         request_id: context.request_id(),
     };
     let operation = context.call(&format!("change the pool of vm {vm}"), request).await?;

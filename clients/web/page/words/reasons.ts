@@ -182,6 +182,7 @@ const WORDS: Record<string, string> = {
   WITNESS_CANNOT_INIT: 'A witness can only join a cluster that exists.',
   ZONE_NOT_FOUND: 'No host is in this zone.',
   POOL_UNUSABLE: 'No host can use this storage. The details say why.',
+  WOULD_BE_UNPROTECTED: 'Nothing has been moved. %',
   WRONG_CHECKSUM: 'The file does not match its checksum, and was discarded. Check the address and the checksum.',
   WRONG_KEY:
     'The encryption key is missing or incorrect. A location that already holds backups needs its original key.',

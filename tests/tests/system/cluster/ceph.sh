@@ -139,7 +139,7 @@ moves() {
     plasmavmc vm scrub db
     local sum=$(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum') pool
     for pool in fast default fast; do
-        put $pool; plasmavmc vm stop db --force; plasmavmc vm move-disk db $pool; plasmavmc vm start db
+        put $pool; plasmavmc vm stop db --force; plasmavmc vm move-disk db $pool --allow-unprotected; plasmavmc vm start db
         has $pool; has base 9
         [[ $(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum') == $sum ]]
     done
@@ -160,7 +160,7 @@ firmware_moves() {
         plasmavmc vm update db --set firmware=$firmware; plasmavmc vm start db; plasmavmc vm stop db --force
         plasmavmc vm move-disk db fast --disk root; plasmavmc vm start db; plasmavmc vm stop db --force
         [[ $(state) == $sum ]]
-        plasmavmc vm move-disk db default; [[ $(state) == $sum ]]
+        plasmavmc vm move-disk db default --allow-unprotected; [[ $(state) == $sum ]]
     done
     plasmavmc vm start db
 }

@@ -101,14 +101,15 @@ mod slow {
             "protected() { soon says '^replicas +protected' plasmavmc vm get guest; }
             qemu-img convert -O qcow2 base.raw base.qcow2; plasmavmc import file base.qcow2 --name guest --host h1; protected
             plasmavmc vm snapshot create guest s; plasmavmc vm scrub guest
+            refuses 'only one copy' plasmavmc vm move-disk guest spare
             # The move must not give up the replica from which this is repaired.
             layer=$(grep -l base $POOL/*.layer-*); printf x | dd of=$layer bs=1 seek=$(grep -abom1 base $layer | cut -d: -f1) conv=notrunc
-            refuses 'is damaged' plasmavmc vm move-disk guest spare; soon says repaired plasmavmc events
-            plasmavmc vm move-disk guest spare; protected
+            refuses 'is damaged' plasmavmc vm move-disk guest spare --allow-unprotected; soon says repaired plasmavmc events
+            plasmavmc vm move-disk guest spare --allow-unprotected; protected
             # A QEMU that was started in a shared pool cannot get a replica.
             plasmavmc vm stop guest --force; plasmavmc vm move-disk guest shared; plasmavmc vm start guest
-            refuses 'only after a restart' plasmavmc vm move-disk guest default
-            plasmavmc vm stop guest --force; plasmavmc vm move-disk guest default; plasmavmc vm start guest; protected",
+            refuses 'only after a restart' plasmavmc vm move-disk guest default --allow-unprotected
+            plasmavmc vm stop guest --force; plasmavmc vm move-disk guest default --allow-unprotected; plasmavmc vm start guest; protected",
         );
     }
 }

@@ -29,5 +29,5 @@ after_failover() {
     plasmavmc backup restore db --discard-undo; has saved; protected
     plasmavmc vm snapshot delete db undo; put moved
     refuses 'only while the VM is stopped' plasmavmc vm move-disk db spare
-    plasmavmc vm stop db; plasmavmc vm move-disk db spare; plasmavmc vm start db; has moved
+    plasmavmc vm stop db; plasmavmc vm move-disk db spare --allow-unprotected; plasmavmc vm start db; has moved
 }

@@ -17,7 +17,7 @@ import {
 import type { Vm } from '../../../gen/vm_pb';
 import { attempt } from '../../../notices';
 import { FormDialog, open } from '../../../parts/dialog';
-import { Field, type FormState, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../../parts/form';
+import { Check, Field, type FormState, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../../parts/form';
 import { useLoaded } from '../../../parts/load';
 import { Button } from '../../../parts/show';
 import { isAdmin, me } from '../../../session';
@@ -193,19 +193,19 @@ const editDisk = (vm: Vm, name: string) =>
 
 function MoveDisk({ vm, disk }: { vm: Vm; disk: Disk }) {
   const others = poolsFor(vm).filter((pool) => pool !== poolOf(disk));
-  const form = useForm({ pool: others[0] ?? '' });
+  const form = useForm({ pool: others[0] ?? '', unprotected: '' });
   return (
     <FormDialog
       title={`Move disk ${disk.name}`}
       form={form}
       action="Move"
-      send={({ pool }) => api.volumes.moveVmDisks({ id: vm.id, pool, disks: [disk.name] })}
+      send={({ pool, unprotected }) => api.volumes.moveVmDisks({ id: vm.id, pool, disks: [disk.name], allowUnprotected: !!unprotected })}
     >
       <p>
-        The VM keeps running, but has to be stopped for a move into or out of Ceph. A replicated VM is not protected
-        until its new replica is in sync.
+        The VM keeps running, but has to be stopped for a move into or out of Ceph.
       </p>
       <Field label="Destination pool" options={asOptions(others)} {...form.field('pool')} />
+      <Check label="Accept that a replicated VM is not protected until its new replica is in sync" {...form.field('unprotected')} />
     </FormDialog>
   );
 }
