@@ -68,7 +68,6 @@ pub mod upgrade;
 mod visibility;
 mod vmids;
 pub mod vms;
-mod volume_listing;
 pub mod volumes;
 mod workflow_call;
 pub mod workflows;

@@ -21,7 +21,6 @@ use tonic::{Request, Response};
 
 use crate::backend::Backend;
 use crate::error::{ApiError, RpcResult};
-use crate::volume_listing::why_missing;
 use crate::{Api, Member};
 
 /// How long a call waits for the hosts to report a change.
@@ -232,7 +231,7 @@ impl PoolService for Api {
         }
         let unchecked = backend.read_view(|view| {
             let mut hosts = pools::host_reports(view, &pool);
-            hosts.find_map(|(host, _)| why_missing(&listed, &view.host_name(host)))
+            hosts.find_map(|(host, _)| listed.missing_by_host.get(&view.host_name(host)))
         });
         if let Some(why) = unchecked.filter(|_| !force) {
             let message =

@@ -116,8 +116,9 @@ fn merge_listings(
     answers: impl Iterator<Item = (HostEndpoint, Result<ListVolumesResponse, Status>)>,
 ) -> ListVolumesResponse {
     let mut volumes = BTreeMap::<(String, String), PoolVolume>::new();
-    let mut missing = Vec::new();
+    let (mut missing, mut missing_by_host) = (Vec::new(), BTreeMap::new());
     for (HostEndpoint { host, .. }, answer) in answers {
+        let earlier = missing.len();
         match answer {
             Ok(listing) => {
                 for mut volume in listing.volumes {
@@ -142,10 +143,12 @@ fn merge_listings(
             }
             Err(status) => missing.push(format!("host {host}: {}", status.message())),
         }
+        missing_by_host.extend(missing.get(earlier).map(|why| (host, why.clone())));
     }
     ListVolumesResponse {
         volumes: volumes.into_values().collect(),
         missing,
+        missing_by_host,
     }
 }
 
@@ -391,7 +394,6 @@ mod tests {
     use plasmavmc_types::{Disk, DiskLocation, Placement};
 
     use super::*;
-    use crate::volume_listing::why_missing;
 
     fn answers<T>(given: Vec<(&str, Result<T, Status>)>) -> Vec<(HostEndpoint, Result<T, Status>)> {
         let peer = |host: &str| HostEndpoint {
@@ -412,6 +414,7 @@ mod tests {
             Ok(ListVolumesResponse {
                 volumes: vec![volume],
                 missing: missing.iter().map(ToString::to_string).collect(),
+                ..Default::default()
             })
         };
         let silent = Err(Status::unavailable("it is off"));
@@ -426,7 +429,7 @@ mod tests {
         assert_eq!(listed.volumes.len(), 1);
         assert_eq!(listed.volumes[0].hosts, ["h1", "h2"]);
         assert_eq!(listed.missing, ["host h2: a pool hangs", "host h3 does not respond"]);
-        let is_missing = ["h1", "h2", "h3", "h"].map(|host| why_missing(&listed, host).is_some());
+        let is_missing = ["h1", "h2", "h3", "h"].map(|host| listed.missing_by_host.contains_key(host));
         assert_eq!(is_missing, [false, true, true, false]);
     }
 
@@ -444,7 +447,7 @@ mod tests {
             };
             Ok(ListVolumesResponse {
                 volumes: vec![volume],
-                missing: Vec::new(),
+                ..Default::default()
             })
         };
         let listed = merge_listings(answers(vec![("h1", listing()), ("h2", listing())]).into_iter());
@@ -473,7 +476,7 @@ mod tests {
             };
             Ok(ListVolumesResponse {
                 volumes: vec![volume],
-                missing: Vec::new(),
+                ..Default::default()
             })
         };
         for (on_second, expected) in [("disk1", "disk1"), ("", "")] {

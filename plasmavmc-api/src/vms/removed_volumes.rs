@@ -10,7 +10,6 @@ use plasmavmc_types::{Role, VmId, Volume};
 use tonic::{Request, Status};
 
 use super::update::{check_request_size, next_spec};
-use crate::volume_listing::why_missing;
 use crate::{Api, ApiError, Backend};
 
 /// Refuses an update that gives a VM such a volume again on another host.
@@ -67,7 +66,7 @@ pub fn holders<'a>(listed: &'a ListVolumesResponse, vm: VmId, volume: &Volume) -
 /// `None`: the VM's host may have the volume, or no host has it.
 fn why_elsewhere(listed: &ListVolumesResponse, vm: VmId, volume: &Volume, host: &str) -> Option<String> {
     let hosts = holders(listed, vm, volume);
-    if hosts.iter().any(|other| other == host) || why_missing(listed, host).is_some() {
+    if hosts.iter().any(|other| other == host) || listed.missing_by_host.contains_key(host) {
         return None;
     }
     let place = match hosts.first() {
@@ -99,16 +98,17 @@ mod tests {
             };
             let listed = ListVolumesResponse {
                 volumes: vec![found],
-                missing: missing.iter().map(ToString::to_string).collect(),
+                missing: missing.iter().map(|host| format!("{host} is off")).collect(),
+                missing_by_host: missing.iter().map(|host| (host.to_string(), String::new())).collect(),
             };
             let why = why_elsewhere(&listed, vm, &volume, "h1").unwrap_or_default();
             assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{why}");
         };
         check(&["h2"], &[], "is on host h2: migrate the VM");
-        check(&[], &["host h2: it is off"], "cannot be asked (host h2: it is off)");
+        check(&[], &["h2"], "cannot be asked (h2 is off)");
         check(&["h1", "h2"], &[], "");
-        check(&["h2"], &["host h1: a pool hangs"], "");
-        check(&[], &["host h1 does not respond"], "");
+        check(&["h2"], &["h1"], "");
+        check(&[], &["h1"], "");
         check(&[], &[], "");
     }
 }

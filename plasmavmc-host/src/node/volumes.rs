@@ -59,6 +59,7 @@ pub(super) async fn list(local: &LocalNode, request: &ListVolumesRequest) -> Res
     Ok(ListVolumesResponse {
         volumes: found.into_iter().map(to_proto).collect(),
         missing: missing.iter().map(|error| error_chain(error)).collect(),
+        ..Default::default()
     })
 }
 

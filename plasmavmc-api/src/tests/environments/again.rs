@@ -60,7 +60,7 @@ async fn a_removed_volume_is_not_added_again_on_another_host() {
         };
         let volumes = api::ListVolumesResponse {
             volumes: vec![found],
-            missing: Vec::new(),
+            ..Default::default()
         };
         FakeGuests {
             volumes,
