@@ -370,7 +370,18 @@ pub fn choose_host_with_space(
     data_bytes: u64,
 ) -> Result<HostId, Rejection> {
     let is_meant = |host| only.is_none_or(|only| only == host);
-    let lack = |host| snapshots::space::check_restore(view, host, record.spec(), data_bytes);
+    // A VM that returns with its old id would get the names of these files.
+    let kept = view
+        .kept_disks
+        .get(&record.id())
+        .filter(|_| view.vm_record(record.id()).is_none());
+    let lack = |host| match kept.is_some_and(|kept| kept.value.host.is_none_or(|on| on == host)) {
+        true => Some(format!(
+            "{} still has the disks that were kept when the VM was deleted: delete those volumes first",
+            view.host_name(host)
+        )),
+        false => snapshots::space::check_restore(view, host, record.spec(), data_bytes),
+    };
     let mut draft = view.clone();
     draft.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
     let (scheduler, loads) = (Scheduler::new(&draft, heartbeat_ages), ClusterLoad::new(&draft));

@@ -299,3 +299,15 @@ fn a_vm_is_restored_after_those_that_it_depends_on() {
         [2, 3, 1].map(|number| Key::VmRecord(vm_id(number)))
     );
 }
+
+#[test]
+fn a_vm_that_returns_with_its_old_id_avoids_the_host_of_its_kept_disks() {
+    let record = Cluster::default().with_vm(1).view.vm_record(vm_id(1)).unwrap().clone();
+    for (kept_on, other) in [(1, 2), (2, 1)] {
+        let cluster = Cluster::with_hosts(2).with_kept_disks(1, host_id(kept_on));
+        let choose = |only| choose_host(&cluster.view, &cluster.heard, &record, only);
+        assert_eq!(choose(None).unwrap(), host_id(other));
+        let refusal = choose(Some(host_id(kept_on))).unwrap_err();
+        assert!(refusal.message.ends_with("delete those volumes first"), "{refusal}");
+    }
+}
