@@ -13,8 +13,8 @@ pub mod scrub;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Code, Disk, DiskLocation, HostId, ImageDigest, LabelKey, LabelValue, OperationId, PoolName, Reason, ShortName,
-    UserName, VmId, VmRecord, VmSpec, Volume,
+    Code, Disk, DiskLocation, HostId, ImageDigest, OperationId, PoolName, Reason, ShortName, UserName, VmId, VmRecord,
+    VmSpec, Volume,
 };
 
 use crate::placement::{ClusterLoad, Scheduler};
@@ -131,14 +131,6 @@ fn find_seal(view: &ClusterView, vm: VmId, name: &ShortName, volume: &Volume) ->
         .contains(volume)
         .then_some(snapshot.operation)
         .ok_or_else(|| rejection(Reason::NoSuchDisk, message))
-}
-
-/// The label of the user who has asked for an operation, if that user is limited to one.
-pub fn requester_label(view: &ClusterView, operation: OperationId) -> Option<(LabelKey, LabelValue)> {
-    let requester = view.operations.get(&operation)?.value.requester.as_ref()?;
-    let user = view.users.get(&UserName::new(requester.name.as_str()).ok()?)?;
-    let limits = user.value.only.as_ref()?;
-    Some((limits.key.clone(), limits.value.clone()))
 }
 
 /// Whether a VM gets its disks although it is off, because no image of the cluster stands for their data: it is a clone,

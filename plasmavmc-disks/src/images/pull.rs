@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
-use plasmavmc_core::images::{SourceDisk, requester_label};
+use plasmavmc_core::images::SourceDisk;
+use plasmavmc_core::operations::workflow::requester_permissions;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{drop_image, record_pending_image};
 use plasmavmc_images::fetch;
@@ -19,7 +20,7 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, ProgressReporter, RunningOperation, StoreError, Transaction, failpoint};
 use plasmavmc_types::{
-    Code, Image, ImageDigest, ImageName, LabelKey, LabelValue, OperationError, OperationId, PoolName, Progress, Reason,
+    Code, Image, ImageDigest, ImageName, LabelKey, LabelValue, Operation, OperationError, PoolName, Progress, Reason,
     Task, UserName,
 };
 use sha2::digest::DynDigest;
@@ -98,11 +99,16 @@ impl ImagePull {
     }
 
     /// Limited users download only what publishers offer, and the image of a clone serves only that clone.
-    fn owner(&self, view: &ClusterView, operation: OperationId) -> Option<(LabelKey, LabelValue)> {
+    fn owner(
+        &self,
+        view: &ClusterView,
+        operation: &Operation,
+    ) -> Result<Option<(LabelKey, LabelValue)>, OperationError> {
         if matches!(self.source, PullSource::Url(_)) || self.image.is_temporary() {
-            return None;
+            return Ok(None);
         }
-        requester_label(view, operation)
+        let (_, scope) = requester_permissions(view, operation.requester.as_ref(), wall_ms())?;
+        Ok(scope.label())
     }
 }
 
@@ -354,7 +360,7 @@ impl ImageManager {
         }
         running
             .commit_and_finish(format!("image {} is ready", image.name), |view| {
-                let owner = pull.owner(view, running.id);
+                let owner = pull.owner(view, &running.owned_record(view)?.value)?;
                 put_image(view, Transaction::new(), pull, &Image { owner, ..image.clone() })
             })
             .await
@@ -508,15 +514,18 @@ mod tests {
             user: None,
             replaces: false,
         };
-        for (name, owner) in [("bob", Some((key, value))), ("alice", None), ("root on h1", None)] {
+        let owners = [
+            ("bob", Some(Some((key, value)))),
+            ("alice", Some(None)),
+            ("root on h1", Some(None)),
+        ];
+        for (name, owner) in owners.into_iter().chain([("removed", None)]) {
             let mut operation = samples::pull_image_operation();
             operation.requester = Some(Requester {
                 name: name.to_owned(),
                 role: Role::Operator,
             });
-            let id = operation.id;
-            view.put(Entry::from(operation), 1);
-            assert_eq!(pull.owner(&view, id), owner, "{name}");
+            assert_eq!(pull.owner(&view, &operation).ok(), owner, "{name}");
         }
     }
 
