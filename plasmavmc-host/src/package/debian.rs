@@ -71,16 +71,31 @@ pub fn last_lines(output: &[u8]) -> String {
 }
 
 pub async fn installed_package() -> Result<InstalledPackage, PackageError> {
+    find_package().await?.ok_or(PackageError::NotPackaged)
+}
+
+pub async fn find_package() -> Result<Option<InstalledPackage>, PackageError> {
     let mut query = clean_env_command("dpkg-query");
     query.args(["--show", "--showformat=${Version} ${db:Status-Status}", PACKAGE_NAME]);
-    let output_text = run_command("the package is not installed", &mut query)
-        .await
-        .unwrap_or_default();
-    let (version, status) = output_text.split_once(' ').ok_or(PackageError::NotPackaged)?;
-    Ok(InstalledPackage {
-        version: version.to_owned(),
-        is_configured: status == "installed",
-    })
+    parse_query(crate::program::run_command(&mut query, COMMAND_TIMEOUT).await)
+}
+
+/// dpkg-query ends with 1 for an unknown package, and with 2 if it cannot tell.
+fn parse_query(output: std::io::Result<std::process::Output>) -> Result<Option<InstalledPackage>, PackageError> {
+    let what = "cannot find out which version is installed";
+    let failed = |said| PackageError::Program { what, said };
+    let output = match output {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        output => output.map_err(|error| failed(error.to_string()))?,
+    };
+    let text = String::from_utf8_lossy(&output.stdout);
+    match output.status.code() {
+        Some(0 | 1) => Ok(text.trim().split_once(' ').map(|(version, status)| InstalledPackage {
+            version: version.to_owned(),
+            is_configured: status == "installed",
+        })),
+        _ => Err(failed(last_lines(&output.stderr))),
+    }
 }
 
 pub async fn control_field(package: &Path, name: &str) -> Result<String, PackageError> {
@@ -176,4 +191,17 @@ pub async fn begin_install(package: &Path, lock: File, log: File, exit_status: &
     shell.arg(exit_status).args(INSTALL_ARGS).arg(package);
     shell.stdin(lock).stdout(log).stderr(Stdio::null()).process_group(0);
     shell.launch().await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_that_fails_does_not_mean_that_no_package_is_installed() {
+        let query = |script| parse_query(std::process::Command::new("sh").args(["-c", script]).output());
+        assert_eq!(query("printf '0.9.0-1 installed'").unwrap().unwrap().version, "0.9.0-1");
+        assert!(query("exit 1").unwrap().is_none());
+        assert!(query("exit 2").is_err() && query("kill -9 $$").is_err());
+    }
 }

@@ -293,15 +293,15 @@ fn is_packaged() -> io::Result<bool> {
 }
 
 /// The version of this server, as apt would name it.
-pub async fn own_software() -> Software {
-    let package = match is_packaged() {
-        Ok(true) => debian::installed_package().await.ok(),
-        _ => None,
+pub async fn own_software() -> Result<Software, PackageError> {
+    let package = match is_packaged()? {
+        true => debian::find_package().await?,
+        false => None,
     };
-    Software {
+    Ok(Software {
         version: package.map_or(env!("CARGO_PKG_VERSION").to_owned(), |it| it.version),
         feature_level: FeatureLevel::CURRENT,
-    }
+    })
 }
 
 async fn save_package(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -> Result<(), PackageError> {

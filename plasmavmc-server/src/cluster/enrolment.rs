@@ -22,7 +22,7 @@ use chainfire::node::StartMode;
 use chainfire::transport;
 use chainfire::transport::{AcceptMode, ConnectOptions};
 use plasmavmc_api::{ApiError, ClusterError, Member, Membership, MembershipWatch};
-use plasmavmc_host::package::own_software;
+use plasmavmc_host::package::{PackageError, own_software};
 use plasmavmc_identity::{Authority, Invitation, Keyring, pinned_client_config};
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
@@ -187,7 +187,7 @@ impl Enrolment {
     async fn bootstrap_locked(&self, running: &mut Option<RunningMember>) -> Result<Arc<Member>, ApiError> {
         let endpoint = self.prepare_bootstrap().await.map_err(bootstrap_error)?;
         let record = records::own_host_record(&self.starter.identity, &endpoint.addresses)?;
-        let record = record.with_software(own_software().await);
+        let record = record.with_software(own_software().await.map_err(software_error)?);
         let joined = self
             .start_store(StartMode::Bootstrap, endpoint)
             .await
@@ -348,7 +348,7 @@ impl Enrolment {
         };
         let channel = transport::connect(server.as_str(), &options);
         let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let software = own_software().await;
+        let software = own_software().await.map_err(software_error)?;
         let mut request = Request::new(AdmitRequest {
             token: format!("{}.{}", invitation.id, invitation.secret.reveal()),
             host_id: identity.host_id.to_string(),
@@ -429,7 +429,7 @@ impl Enrolment {
         let kv = &*place.backend.kv;
         let record = records::own_host_record(&self.starter.identity, addresses)?;
         place.backend.catch_up().await?;
-        let record = record.with_software(own_software().await);
+        let record = record.with_software(own_software().await.map_err(software_error)?);
         if place.backend.cache.cluster_config().is_none() {
             // The server was killed while it founded the cluster.
             records::write_initial_records(kv, leadership.clone(), &record).await?;
@@ -490,6 +490,10 @@ fn is_refusal(code: Code) -> bool {
         code,
         Code::PermissionDenied | Code::InvalidArgument | Code::AlreadyExists
     )
+}
+
+fn software_error(error: PackageError) -> ApiError {
+    ApiError::Internal(error_chain(&error))
 }
 
 fn bootstrap_error(error: MemberError) -> ApiError {
