@@ -163,6 +163,22 @@ async fn a_vm_that_a_declared_one_refers_to_is_not_pruned() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_that_keeps_failing_is_mentioned() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let request = shop([small("web")]);
+    done(&cluster.backend, &request).await;
+    let fails = Condition {
+        name: ShortName::new(plasmavmc_core::vms::conditions::CHANGE_RETRIED).unwrap(),
+        text: "the pool is full".to_owned(),
+    };
+    reported(&cluster, only_vm(&cluster), |fields| fields.conditions.push(fails)).await;
+    assert_eq!(
+        plan(&cluster.backend, &request).await.unwrap().notes,
+        ["VM web has a change that its host keeps retrying: the pool is full"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
     let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;

@@ -16,7 +16,7 @@ use crate::networks::addresses::readdressed_nics;
 use crate::networks::exposed;
 use crate::transaction::Transaction;
 use crate::view::Stored;
-use crate::vms::conditions::RESTART_REQUIRED;
+use crate::vms::conditions::{CHANGE_RETRIED, RESTART_REQUIRED};
 use crate::vms::devices::SpecDiff;
 use crate::vms::lifecycle::{Rejection, check_deletion_protection};
 
@@ -403,10 +403,14 @@ impl EnvironmentPlanner<'_> {
                 pending_fields,
             );
         }
-        let mut conditions = status.iter().flat_map(|status| &status.conditions);
+        let condition = |name: &str| {
+            let mut conditions = status.iter().flat_map(|status| &status.conditions);
+            conditions.find(|it| it.name.as_str() == name).map(|it| it.text.clone())
+        };
         // Pending changes from an earlier update.
-        let pending = conditions.find(|condition| condition.name.as_str() == RESTART_REQUIRED);
-        let pending = pending.map(|pending| pending.text.clone());
+        let (pending, retried) = (condition(RESTART_REQUIRED), condition(CHANGE_RETRIED));
+        let note = |why| format!("VM {} has a change that its host keeps retrying: {why}", vm.name);
+        self.notes.extend(retried.map(note));
         if self.declared.restart && (pending.is_some() || !pending_fields.is_empty()) {
             return power_plan(PowerChange::Restart, pending.unwrap_or_default(), pending_fields);
         }
