@@ -47,6 +47,7 @@ pub fn check_saved(directories: &Directories) -> Result<(), FeatureLevelError> {
 /// Saves each level of the cluster. Returns only if this version does not fit it.
 pub async fn follow(backend: &Backend, state: &Path) -> FeatureLevelError {
     let stored = |view: &ClusterView| Some(view.config.get(&SingletonId)?.value.feature_level);
+    let mut unsaved = None;
     loop {
         // A server that replays the log passes through the earlier levels.
         let caught_up = backend.catch_up().await;
@@ -59,10 +60,16 @@ pub async fn follow(backend: &Backend, state: &Path) -> FeatureLevelError {
                 return FeatureLevelError::Mismatch(why);
             }
             // A full disk is no reason to stop serving. It is a problem of its own, and this is tried again.
-            if saved.is_ok() {
-                let _ = backend
-                    .wait_for(|view| stored(view).filter(|next| *next != level))
-                    .await;
+            match saved {
+                Ok(()) => drop(
+                    backend
+                        .wait_for(|view| stored(view).filter(|next| *next != level))
+                        .await,
+                ),
+                Err(error) if unsaved.replace(level) != Some(level) => {
+                    tracing::warn!(%error, "cannot save the feature level, so apt may not refuse an older version");
+                }
+                Err(_) => {}
             }
         }
         sleep(RETRY_INTERVAL).await;
