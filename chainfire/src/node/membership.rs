@@ -45,8 +45,6 @@ pub enum MembershipError {
     Unreachable { id: MemberId, address: String },
     #[error("invalid address {address:?}, expected HOST:PORT: {reason}")]
     BadAddress { address: String, reason: String },
-    #[error("member {id} cannot apply feature level {level} ({reason}): upgrade every member first")]
-    TooOld { id: MemberId, level: u32, reason: String },
     #[error("cluster mismatch: this is cluster {ours}, but the request is for {theirs}")]
     ClusterMismatch { ours: String, theirs: String },
     #[error("another membership change is in progress; try again")]
@@ -216,34 +214,6 @@ pub async fn set_voters(member: &Member, after: BTreeSet<MemberId>) -> Result<()
     }
     check_quorum(member, &after, "changing the voters").await?;
     change_members(member, ChangeMembers::ReplaceAllVoters(after), true).await
-}
-
-/// Rejects a feature level unless every member reports that it supports it.
-pub async fn check_feature_level(member: &Member, level: u32) -> Result<(), MembershipError> {
-    for (id, peer) in member.membership().nodes().filter(|(id, _)| **id != member.id()) {
-        let known = query_feature_level(member, &peer.address).await;
-        let reason = match known {
-            Ok(known) if known >= level => continue,
-            Ok(known) => format!("supports up to level {known}"),
-            Err(reason) => reason,
-        };
-        return Err(MembershipError::TooOld { id: *id, level, reason });
-    }
-    Ok(())
-}
-
-async fn query_feature_level(member: &Member, address: &str) -> Result<u32, String> {
-    let channel = member
-        .peers()
-        .channel(address)
-        .map_err(|status| status.message().to_owned())?;
-    let mut client = proto::cluster_client::ClusterClient::new(channel);
-    let status = tokio::time::timeout(PROBE_TIMEOUT, client.status(proto::StatusRequest {})).await;
-    match status {
-        Ok(Ok(status)) => Ok(status.into_inner().known_feature_level),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err("no response".to_owned()),
-    }
 }
 
 fn voters(membership: &Membership) -> BTreeSet<MemberId> {

@@ -13,7 +13,7 @@ use crate::node::{Member, Node};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{self, cluster_server};
 use crate::raft::snapshot_stream::chunks;
-use crate::state::{CommandResult, FEATURE_LEVEL};
+use crate::state::FEATURE_LEVEL;
 use crate::types::{MemberId, Membership, Peer};
 use crate::wire;
 
@@ -68,7 +68,6 @@ impl From<MembershipError> for Status {
             | MembershipError::LastVoter { .. }
             | MembershipError::OldAddressActive { .. }
             | MembershipError::Unreachable { .. }
-            | MembershipError::TooOld { .. }
             | MembershipError::ClusterMismatch { .. } => Code::FailedPrecondition,
         };
         Status::new(code, error.to_string())
@@ -252,32 +251,6 @@ impl cluster_server::Cluster for ClusterService {
         };
         membership::change_address(&member, &request).await?;
         Ok(Response::new(proto::MemberMoveResponse {}))
-    }
-
-    async fn set_feature_level(
-        &self,
-        request: Request<proto::SetFeatureLevelRequest>,
-    ) -> Result<Response<proto::SetFeatureLevelResponse>, Status> {
-        let member = self.node.member()?;
-        let request = match route_to_leader(&member, request)? {
-            LeaderRoute::Local(request) => request,
-            LeaderRoute::Forward(mut leader, request) => return leader.set_feature_level(request).await,
-        };
-        if request.level > FEATURE_LEVEL {
-            return Err(Status::failed_precondition(format!(
-                "the leader supports feature levels up to {FEATURE_LEVEL}: upgrade every member first"
-            )));
-        }
-        membership::check_feature_level(&member, request.level).await?;
-        let command = proto::command::Command::SetLevel(proto::SetLevel { level: request.level });
-        match member.proposals().submit_one(command).await {
-            Ok(CommandResult::FeatureLevel(level)) => Ok(Response::new(proto::SetFeatureLevelResponse { level })),
-            Ok(CommandResult::Refused(reason)) => Err(Status::failed_precondition(reason)),
-            Ok(other) => Err(Status::internal(format!(
-                "unexpected response to a feature level change: {other:?}"
-            ))),
-            Err(error) => Err(wire::status_from_error(&error)),
-        }
     }
 
     async fn trigger_snapshot(

@@ -44,7 +44,8 @@ pub use read::{AppliedPosition, AppliedState, PinnedRevision};
 pub use row::{Row, StateDigest};
 pub use snapshot::{SnapshotError, SnapshotFile, SnapshotReader, SnapshotStore, write_file as write_snapshot_file};
 
-/// The highest feature level that this version supports. A cluster raises its own level once every member supports it.
+/// The highest feature level that this version supports. The version that adds a level also has to propose it, once
+/// every member reports it as known.
 ///
 /// Members skip unknown commands. So whatever a version adds to commands (a kind, an operation, a comparison) requires
 /// a new level. Below that level, members that know the addition skip it too: otherwise the members would diverge.
