@@ -18,6 +18,7 @@ mod guest;
 mod licences;
 mod manual;
 mod needs;
+mod next_version;
 mod nextest;
 mod package;
 mod prove;

@@ -28,6 +28,8 @@ pub enum Prerequisite {
     Clients,
     /// An apt repository with the release, signed by a trial key.
     Release,
+    /// The server of a made-up next version.
+    NextVersion,
     Libvirt,
     /// The built manual, for servers to serve.
     Manual,
@@ -47,6 +49,7 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         }
         Prerequisite::Clients => setup::ensure_tools(checkout, ToolGroup::Clients),
         Prerequisite::Release => crate::release::build_for_lab(checkout),
+        Prerequisite::NextVersion => crate::next_version::build(checkout),
         Prerequisite::Browser => setup::ensure_tools(checkout, ToolGroup::Browser),
         Prerequisite::Ceph => setup::ensure_tools(checkout, ToolGroup::Ceph),
         Prerequisite::Libvirt => setup::ensure_tools(checkout, ToolGroup::Libvirt),

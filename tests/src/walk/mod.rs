@@ -14,13 +14,13 @@
 
 mod actions;
 pub(crate) mod cheap_key;
-pub(crate) mod console;
+pub mod console;
 mod coverage;
 mod disks;
 mod faults;
 mod judge;
 mod lane;
-pub(crate) mod ledger;
+pub mod ledger;
 mod record;
 mod weather;
 mod world;
@@ -41,7 +41,8 @@ use disks::Phase;
 use lane::Lane;
 pub use record::Report;
 use record::{Category, Record};
-use weather::{Weather, pause};
+use weather::Weather;
+pub use weather::pause;
 use world::{Plan, World};
 
 const CONSOLE_INTERVAL: Duration = Duration::from_millis(50);

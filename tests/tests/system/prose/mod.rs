@@ -1,6 +1,7 @@
 //! Follows the documentation like a new user: runs the commands of the manual as printed, on hosts without our
 //! software.
 
+mod next_version;
 mod runbooks;
 mod upgrade;
 

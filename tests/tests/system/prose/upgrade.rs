@@ -85,8 +85,7 @@ fn with_a_drain(home: &DocsLab, package: &Path, counts: [u64; 3]) -> Result<()> 
     counted(home, counts).map(drop)
 }
 
-/// Forms a cluster with one guest on each host.
-fn form(home: &DocsLab, package: &str) -> Result<()> {
+pub(super) fn form_empty(home: &DocsLab, package: &str) -> Result<()> {
     let listens = until_done("true </dev/tcp/127.0.0.1/50051");
     for host in 0..3 {
         let enters = match host {
@@ -102,7 +101,12 @@ fn form(home: &DocsLab, package: &str) -> Result<()> {
     home.run_script(
         0,
         &until_done("plasmavmc cluster status | grep -E \"3 of 3 (online|alive)\""),
-    )?;
+    )
+}
+
+/// Forms a cluster with one guest on each host.
+fn form(home: &DocsLab, package: &str) -> Result<()> {
+    form_empty(home, package)?;
     for host in HOST_NAMES {
         let counts = format!("plasmavmc guest exec on-$host -- sh -c '{COUNTS}'");
         home.run_block(&here(&format!("host={host}; {CREATE}; {counts}")))?;
@@ -110,7 +114,7 @@ fn form(home: &DocsLab, package: &str) -> Result<()> {
     until_protected(home, 0)
 }
 
-fn until_protected(home: &DocsLab, host: usize) -> Result<()> {
+pub(super) fn until_protected(home: &DocsLab, host: usize) -> Result<()> {
     home.run_script(
         host,
         &until_done("plasmavmc cluster status | grep -E \"(host failure|host may die): yes\""),
@@ -137,12 +141,12 @@ fn repack(home: &DocsLab, package: &Path, version: &str) -> Result<()> {
     home.run_script(0, &format!("ln -sf '{}'/*.deb /root", directory.display()))
 }
 
-fn add_repository(directory: &Path) -> String {
+pub(super) fn add_repository(directory: &Path) -> String {
     let repository = directory.join("repository").display().to_string();
     format!("cp {repository}/plasmavmc.sources /etc/apt/sources.list.d")
 }
 
-fn refused(home: &DocsLab, arguments: &str, why: &str) -> Result<()> {
+pub(super) fn refused(home: &DocsLab, arguments: &str, why: &str) -> Result<()> {
     let said = home.run_block(&here(&format!(
         "if plasmavmc cluster upgrade {arguments} --yes; then false; fi"
     )))?;
@@ -151,7 +155,7 @@ fn refused(home: &DocsLab, arguments: &str, why: &str) -> Result<()> {
 }
 
 /// Checks the versions that dpkg knows, and that no server or guard runs a file that was replaced.
-fn have(home: &DocsLab, versions: [&str; 3]) -> Result<()> {
+pub(super) fn have(home: &DocsLab, versions: [&str; 3]) -> Result<()> {
     for (host, version) in versions.into_iter().enumerate() {
         let script = format!(
             "dpkg-query --show plasmavmc | grep -F {version}
