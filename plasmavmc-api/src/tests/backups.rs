@@ -101,6 +101,20 @@ fn backup_of_db(old: &ClusterView) -> BackupManifest {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backup_of_a_higher_feature_level_is_refused_with_the_remedy() {
+    let view = with_network(false, Some("db")).await.cache.read(ClusterView::clone);
+    let mut saved = backup_of_db(&view);
+    settings::check_feature_level(&view, &saved).unwrap();
+    let newer = br#"{"/cluster/config": {"feature_level": 99}}"#;
+    saved.files.insert("cluster.json".to_owned(), newer.to_vec());
+    let refusal = settings::check_feature_level(&view, &saved).unwrap_err().to_string();
+    assert!(
+        refusal.contains("needs feature level 99") && refusal.contains("upgrade"),
+        "{refusal}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_vm_whose_network_is_no_longer_encrypted_is_restored_only_stopped_and_with_a_note() {
     let old = with_network(true, Some("db")).await.cache.read(|view| view.clone());
     let record = old.vm_records().next().unwrap();

@@ -507,3 +507,17 @@ fn vm_of_file(deps: &KeeperDeps, path: &Path) -> Option<VmId> {
     let pool = &deps.context.pools().pool_of_file(path)?;
     Volume::from_file_name(pool, path.file_name()?.to_str()?).map(|(_, vm)| vm)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A replica whose id cannot be read is moved aside.
+    #[test]
+    fn the_id_of_a_replica_of_feature_level_1_is_read() {
+        let frozen =
+            r#"{"host":"00000000-0000-0000-0000-000000000007","copy":12,"volumes":[{"pool":"ssd","volume":"root"}]}"#;
+        let file: ReplicaIdFile = serde_json::from_str(frozen).unwrap();
+        assert_eq!(serde_json::to_string(&file).unwrap(), frozen);
+    }
+}

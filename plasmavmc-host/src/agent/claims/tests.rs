@@ -5,6 +5,14 @@ use super::*;
 use crate::agent::hardware::HardwareIds;
 use crate::agent::instance::HostBoot;
 
+#[test]
+fn a_claim_of_feature_level_1_is_read() {
+    let id = Uuid::from_u128(7);
+    let frozen = format!(r#"{{"host":"{id}","instance":"{id}","boot_id":"{id}"}}"#);
+    let claim: ClaimFile = serde_json::from_str(&frozen).unwrap();
+    assert_eq!(claim.host, HostId::from_uuid(id));
+}
+
 struct Pool {
     directory: tempfile::TempDir,
     vm: VmId,

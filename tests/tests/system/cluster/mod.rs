@@ -24,6 +24,7 @@ mod page;
 mod recover;
 mod replicas;
 mod resync;
+mod samples;
 mod snapshots;
 mod usage;
 pub mod vms;
