@@ -6,11 +6,13 @@
 //! Guests talk to it, so it has a sandbox. It opens its ports and writes its pid file as root. Before it reads a packet,
 //! it becomes the user of its network, who has no capabilities and can write no file.
 //!
-//! Must never happen: a process that is not ours gets a signal; dnsmasq starts without a sandbox, and nobody is told.
+//! Must never happen: a process that is not ours gets a signal; dnsmasq starts without a sandbox on a host that
+//! has users of ours.
 
+use std::fs::Permissions;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -54,7 +56,15 @@ fn network_directory(state: &Path, network: &PrivateNetwork) -> PathBuf {
 }
 
 /// What dnsmasq reads when it starts. It broadcasts its offers, because it may not add guests to the ARP table.
-fn configuration(PrivateNet { name, network, .. }: &PrivateNet, mtu: u32, directory: &Path) -> String {
+///
+/// In its sandbox it stays in `directory`, so its user need not be able to enter the directories above.
+fn configuration(
+    PrivateNet { name, network, .. }: &PrivateNet,
+    mtu: u32,
+    directory: &Path,
+    is_confined: bool,
+) -> String {
+    let files = if is_confined { Path::new(".") } else { directory }.display();
     let (bridge, gateway, directory) = (network.bridge(), network.gateway(), directory.display());
     let name = network.domain_name(name);
     let (subnet, netmask) = (network.subnet.network(), network.subnet.netmask());
@@ -74,8 +84,8 @@ no-hosts
 {upstream}domain={name}.{DOMAIN}
 local=/{name}.{DOMAIN}/
 expand-hosts
-addn-hosts={directory}/names
-dhcp-hostsfile={directory}/guests
+addn-hosts={files}/names
+dhcp-hostsfile={files}/guests
 dhcp-range={subnet},static,{netmask},1h
 dhcp-option=option:router{router}
 dhcp-option=option:dns-server,{gateway}
@@ -122,9 +132,11 @@ pub async fn serve_network(
     fs::create_dir_all(directory.join(RUN_DIRECTORY))
         .await
         .map_err(NetError::file_io("create", &directory))?;
+    set_mode(&directory, 0o755).await?;
     let user = User::for_network(network.network.number);
     let mut process = find_process(&directory).await;
-    let (path, text) = (directory.join("conf"), configuration(network, mtu, &directory));
+    let path = directory.join("conf");
+    let text = configuration(network, mtu, &directory, user.is_some());
     // The old process ends before the file changes. So the file always describes the process that runs.
     if process.is_none() || !file_has_content(&path, &text).await {
         stop(process.take(), user.as_ref()).await?;
@@ -144,29 +156,23 @@ pub async fn serve_network(
                 .map_err(NetError::file_io("write", &path))?;
             needs_reload = true;
         }
+        set_mode(&path, 0o644).await?;
     }
-    let is_readable = || std::fs::File::open(&path).is_ok();
-    let is_locked_out = user.as_ref().is_some_and(|user| !user.passes(is_readable));
     match process {
-        // If it starts as root, it can read its configuration, and at least forwards queries.
-        None => start(&directory, user.filter(|_| !is_locked_out)).await?,
+        None => start(&directory, user).await?,
         Some(process) if needs_reload => {
             let sent = pidfd_send_signal(&process, Signal::HUP);
             sent.map_err(|errno| NetError::file_io("signal dnsmasq to reload", &directory)(errno.into()))?;
         }
         Some(_) => {}
     }
-    if is_locked_out {
-        return Err(NetError::Failed {
-            program: DNSMASQ.name,
-            message: format!(
-                "other users cannot read {}, so it has no sandbox and only forwards queries. Let them enter all \
-                 directories above that file (chmod o+x)",
-                path.display()
-            ),
-        });
-    }
     Ok(())
+}
+
+/// The server's umask may keep the user of dnsmasq out.
+async fn set_mode(path: &Path, mode: u32) -> Result<(), NetError> {
+    let changed = fs::set_permissions(path, Permissions::from_mode(mode)).await;
+    changed.map_err(NetError::file_io("set the permissions of", path))
 }
 
 async fn start(directory: &Path, user: Option<User>) -> Result<(), NetError> {
@@ -179,7 +185,7 @@ async fn start(directory: &Path, user: Option<User>) -> Result<(), NetError> {
     // Without the name of a group, it keeps the one that it has.
     let account = format!("--user={ACCOUNT}");
     let arguments = [argument.as_str(), account.as_str(), "--group="];
-    DNSMASQ.run_confined(setup, &arguments).await.map(drop)
+    DNSMASQ.run_confined(setup, directory, &arguments).await.map(drop)
 }
 
 fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
@@ -206,8 +212,9 @@ fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
     if let Ok(config) = std::fs::canonicalize(RESOLVER_CONFIG) {
         policy.allow(config.with_file_name(""), Access::Read);
     }
-    // It refuses to start without the first one, although it does not use it.
-    let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_BIND_SERVICE;
+    // It refuses to start without the first one, although it does not use it. The last one leads it to its
+    // configuration and its pid file below the home directory of somebody else.
+    let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_BIND_SERVICE | CapabilitySet::DAC_READ_SEARCH;
     Ok(ChildSetup {
         limits: LIMITS.to_vec(),
         sandbox: Some(Sandbox::for_daemon(user, &policy, capabilities, &accounts)?),
@@ -356,8 +363,8 @@ no-hosts
 domain=blue.internal
 local=/blue.internal/
 expand-hosts
-addn-hosts=/state/pn7/names
-dhcp-hostsfile=/state/pn7/guests
+addn-hosts=./names
+dhcp-hostsfile=./guests
 dhcp-range=10.90.7.0,static,255.255.255.0,1h
 dhcp-option=option:router,10.90.7.1
 dhcp-option=option:dns-server,10.90.7.1
@@ -374,7 +381,9 @@ pid-file=/state/pn7/run/pid
         let desired = sample();
         let blue = &desired.private_networks[0];
         let directory = network_directory(Path::new("/state"), &blue.network);
-        assert_eq!(configuration(blue, 1450, &directory), BLUE);
+        assert_eq!(configuration(blue, 1450, &directory, true), BLUE);
+        let unconfined = BLUE.replace("=./", "=/state/pn7/");
+        assert_eq!(configuration(blue, 1450, &directory, false), unconfined);
         assert_eq!(hosts_file(blue), "10.90.7.10 web\n10.90.7.11 db\n");
         assert_eq!(
             dhcp_hosts_file(&desired, &blue.network),
@@ -385,7 +394,7 @@ pid-file=/state/pn7/run/pid
     #[test]
     fn a_network_without_a_way_out_offers_no_router_and_no_names_of_the_world() {
         let desired = sample();
-        let vault = configuration(&desired.private_networks[1], 1450, Path::new("/state/pn8"));
+        let vault = configuration(&desired.private_networks[1], 1450, Path::new("/state/pn8"), true);
         assert!(
             vault.contains("\ndhcp-option=option:router\n") && vault.contains("\nno-resolv\n"),
             "{vault}"

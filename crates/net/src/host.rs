@@ -27,8 +27,8 @@ pub struct HostNetwork {
 }
 
 impl HostNetwork {
-    /// `state_dir` is an absolute path of a directory for the files of this crate. dnsmasq has to be able to read it after
-    /// it has given up its rights.
+    /// `state_dir` is an absolute path of a directory for the files of this crate. On a host without users of ours, dnsmasq
+    /// has to be able to read it after it has given up its rights.
     pub fn new(state_dir: PathBuf) -> Self {
         Self {
             state_dir,

@@ -3,6 +3,7 @@
 //! They run in the network namespace of the calling thread.
 
 use std::io;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -46,9 +47,15 @@ impl Program {
     }
 
     /// Runs the program in a sandbox, and without the server's environment, which may have secrets.
-    pub async fn run_confined(self, setup: ChildSetup, arguments: &[&str]) -> Result<String, NetError> {
+    pub async fn run_confined(
+        self,
+        setup: ChildSetup,
+        directory: &Path,
+        arguments: &[&str],
+    ) -> Result<String, NetError> {
         let mut command = Command::new(self.name);
         command
+            .current_dir(directory)
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         setup.apply_to(command.as_std_mut());

@@ -198,13 +198,13 @@ impl Sandbox {
     ///
     /// It starts as root, with only these capabilities and the groups of `user`. Its calls to keep them do nothing, so
     /// the kernel takes them all at the switch. It looks the account up in the file `accounts`, or in that of the host if
-    /// this process may not mount.
+    /// this process may not mount. It stays in its working directory.
     pub fn for_daemon(user: &User, policy: &Policy, capabilities: CapabilitySet, accounts: &Path) -> io::Result<Self> {
         let root = User { uid: 0, ..user.clone() };
         let mut sandbox = Self::new(Some(&root), Some(policy))?;
         sandbox.capabilities = capabilities | CapabilitySet::SETUID;
         sandbox.accounts = Some(CString::new(accounts.as_os_str().as_bytes())?);
-        let filter = syscalls::keep_no_capabilities().map_err(io::Error::other)?;
+        let filter = syscalls::ignored_for_daemon().map_err(io::Error::other)?;
         sandbox.filters.push(filter);
         Ok(sandbox)
     }

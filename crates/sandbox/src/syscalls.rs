@@ -83,11 +83,13 @@ pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
     ])
 }
 
-/// The calls with which a daemon keeps capabilities when it gives up root succeed and do nothing.
-pub fn keep_no_capabilities() -> Result<BpfProgram, BackendError> {
+/// The calls with which a daemon keeps capabilities when it gives up root, or leaves its working directory, succeed and do
+/// nothing.
+pub fn ignored_for_daemon() -> Result<BpfProgram, BackendError> {
     let keeps = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, PR_SET_KEEPCAPS as u64)?;
     let ignored = [
         (SYS_capset, Vec::new()),
+        (SYS_chdir, Vec::new()),
         (SYS_prctl, vec![SeccompRule::new(vec![keeps])?]),
     ];
     compile(ignored.into(), 0)

@@ -167,7 +167,6 @@ pub struct NamespaceHost {
 
 impl NamespaceHost {
     fn new(address: Ipv4Addr) -> Self {
-        // dnsmasq has few rights when it reads its files.
         let readable = Permissions::from_mode(0o755);
         let state = tempfile::Builder::new().permissions(readable).tempdir().unwrap();
         Self {
@@ -186,6 +185,13 @@ impl NamespaceHost {
     /// Keeps other users out of its files, like a home directory.
     pub fn close_directory(&self) {
         std::fs::set_permissions(self.state.path(), Permissions::from_mode(0o700)).unwrap();
+        std::os::unix::fs::chown(self.state.path(), Some(1000), Some(1000)).unwrap();
+    }
+
+    /// A file that `/proc` has for the dnsmasq of a network.
+    pub fn read_of_name_server(&self, network: u16, file: &str) -> String {
+        let pid = std::fs::read_to_string(self.path(&format!("pn{network}/run/pid"))).unwrap();
+        std::fs::read_to_string(format!("/proc/{}/{file}", pid.trim())).unwrap()
     }
 
     /// Forgets everything, like a server that was killed.

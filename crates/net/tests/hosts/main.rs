@@ -103,16 +103,19 @@ fn a_guest_finds_names_after_somebody_has_removed_the_address_of_the_gateway() {
 }
 
 #[test]
-fn a_name_server_runs_in_a_directory_that_others_cannot_enter_and_the_host_warns() {
+fn a_confined_name_server_serves_from_a_directory_that_others_cannot_enter() {
     let mut lab = NetworkLab::new(1);
     let web = NamespaceVm::new("web", 0, Some(7), 10);
     lab.servers[0].close_directory();
+    lab.start(&[&web]);
     let wanted = lab.wanted(0, &[&web]);
-    for _ in 0..2 {
-        let warnings = lab.servers[0].apply(&wanted).warnings;
-        assert!(warnings.iter().any(|text| text.contains("chmod o+x")), "{warnings:?}");
-    }
-    assert!(!lab.servers[0].space.processes().trim().is_empty());
+    assert_eq!(lab.servers[0].apply(&wanted).warnings, [""; 0]);
+    let server = Ipv4Addr::new(10, 90, 7, 1);
+    assert_eq!(resolved(&web.space, server, "web.net7.internal"), Some(web.address()));
+    web.space.ip("address flush dev eth0\n");
+    assert_eq!(offered(&web), web.address());
+    let status = lab.servers[0].read_of_name_server(7, "status");
+    assert!(status.contains("CapPrm:\t0000000000000000"), "{status}");
 }
 
 #[test]
