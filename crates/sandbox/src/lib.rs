@@ -138,6 +138,28 @@ impl Policy {
         Ok((policy, files))
     }
 
+    /// The mount points that are neither above nor below anything that the process may open, parents first.
+    fn unused_mounts(&self) -> io::Result<Vec<CString>> {
+        let system = SYSTEM_PATHS.iter().copied().chain(["/dev/null"]).map(Path::new);
+        let named = system.chain(self.paths.iter().map(|(path, _)| path.as_path()));
+        let allowed: Vec<PathBuf> = named.clone().filter_map(|path| path.canonicalize().ok()).collect();
+        // Links to programs and to the configuration of the resolver lead through the last two.
+        let passed = named.flat_map(Path::ancestors).chain(["/run", "/var"].map(Path::new));
+        let passed: Vec<PathBuf> = passed.filter_map(|path| path.canonicalize().ok()).collect();
+        let is_used = |point: &Path| {
+            passed.iter().any(|path| path.starts_with(point)) || allowed.iter().any(|path| point.starts_with(path))
+        };
+        let table = std::fs::read("/proc/thread-self/mountinfo")?;
+        let mut points: Vec<String> = String::from_utf8_lossy(&table)
+            .lines()
+            .filter_map(|line| line.split(' ').nth(4))
+            .map(|point| point.replace("\\040", " ").replace("\\134", "\\"))
+            .filter(|point| !is_used(Path::new(point)))
+            .collect();
+        points.sort();
+        points.into_iter().map(|point| Ok(CString::new(point)?)).collect()
+    }
+
     /// `None` if the kernel has no Landlock.
     fn ruleset(&self) -> Result<Option<OwnedFd>, RulesetError> {
         let rules = self
@@ -167,6 +189,8 @@ pub struct Sandbox {
     capabilities: CapabilitySet,
     /// The file that the process sees as `/etc/passwd`.
     accounts: Option<CString>,
+    /// The mount points that it drops from the mount namespace which it gets for that file.
+    unused_mounts: Vec<CString>,
     ruleset: Option<OwnedFd>,
     filters: Vec<seccompiler::BpfProgram>,
 }
@@ -183,6 +207,7 @@ impl Sandbox {
             user: user.map(User::ids),
             capabilities: CapabilitySet::empty(),
             accounts: None,
+            unused_mounts: Vec::new(),
             ruleset: policy
                 .map(Policy::ruleset)
                 .transpose()
@@ -204,6 +229,7 @@ impl Sandbox {
         let mut sandbox = Self::new(Some(&root), Some(policy))?;
         sandbox.capabilities = capabilities | CapabilitySet::SETUID;
         sandbox.accounts = Some(CString::new(accounts.as_os_str().as_bytes())?);
+        sandbox.unused_mounts = policy.unused_mounts()?;
         let filter = syscalls::ignored_for_daemon().map_err(io::Error::other)?;
         sandbox.filters.push(filter);
         Ok(sandbox)
@@ -215,7 +241,8 @@ impl Sandbox {
     pub fn enter(&self) -> io::Result<()> {
         if let Some(accounts) = &self.accounts {
             match sys::replace_accounts(accounts) {
-                Ok(()) | Err(Errno::PERM | Errno::ACCESS) => {}
+                Ok(()) => sys::detach_mounts(&self.unused_mounts),
+                Err(Errno::PERM | Errno::ACCESS) => {}
                 Err(errno) => return Err(errno.into()),
             }
         }

@@ -1,7 +1,7 @@
 //! What runs between fork and exec, and the system calls that rustix lacks. The only unsafe code of this crate.
 #![expect(unsafe_code, reason = "each block states why it is sound")]
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,7 +9,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rustix::fs::{Mode, OFlags};
-use rustix::mount::{MountAttrFlags, MountPropagationFlags, OpenTreeFlags, mount_bind, mount_change, open_tree};
+use rustix::mount::{
+    MountAttrFlags, MountPropagationFlags, OpenTreeFlags, UnmountFlags, mount_bind, mount_change, open_tree, unmount,
+};
 use rustix::process::{self, Resource, Rlimit, Signal};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
@@ -92,6 +94,15 @@ pub fn replace_accounts(file: &CStr) -> rustix::io::Result<()> {
     // What the host unmounts goes here as well, and the next mount does not reach the host.
     mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     mount_bind(file, c"/etc/passwd")
+}
+
+/// Only for a thread for which [`replace_accounts`] has succeeded. Where the mounts of the host are not shared, its copies
+/// of them would keep file systems in use that the host has unmounted.
+pub fn detach_mounts(points: &[CString]) {
+    for point in points {
+        // It may have gone with its parent.
+        let _ = unmount(point.as_c_str(), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+    }
 }
 
 /// The landlock crate does not promise that its version of this call allocates nothing.

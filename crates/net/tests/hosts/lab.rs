@@ -36,7 +36,7 @@ pub const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 99);
 
 /// A network namespace. Dropping it ends its processes and removes it.
 pub struct NetNamespace {
-    name: String,
+    pub name: String,
 }
 
 impl NetNamespace {

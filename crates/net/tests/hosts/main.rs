@@ -119,6 +119,17 @@ fn a_confined_name_server_serves_from_a_directory_that_others_cannot_enter() {
 }
 
 #[test]
+fn a_name_server_keeps_no_file_system_in_use_that_it_does_not_need() {
+    let mut lab = NetworkLab::new(1);
+    lab.start(&[&NamespaceVm::new("web", 0, Some(7), 10)]);
+    // Each namespace of the lab is a mount. Other tests add theirs meanwhile.
+    let own = format!("/netns/{} ", lab.stranger.name);
+    assert!(std::fs::read_to_string("/proc/self/mountinfo").unwrap().contains(&own));
+    let mounts = lab.servers[0].read_of_name_server(7, "mountinfo");
+    assert!(mounts.contains(" /etc/passwd ") && !mounts.contains(&own), "{mounts}");
+}
+
+#[test]
 fn each_network_has_a_confined_name_server_with_a_user_of_its_own_and_no_capabilities() {
     let mut lab = NetworkLab::new(1);
     let web = NamespaceVm::new("web", 0, Some(7), 10);
