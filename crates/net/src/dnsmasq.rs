@@ -36,6 +36,8 @@ const STOP_ROUNDS: usize = 10;
 const DOMAIN: &str = "internal";
 /// The only directory in which dnsmasq can write, while it is root.
 const RUN_DIRECTORY: &str = "run";
+/// Has the id of the process group of dnsmasq.
+const GROUP_FILE: &str = "process-group";
 /// The account that dnsmasq switches to. It gets a file in which this is the user of its network. Hosts have it too, for
 /// a server that may not mount that file.
 const ACCOUNT: &str = "nobody";
@@ -139,7 +141,7 @@ pub async fn serve_network(
     let text = configuration(network, mtu, &directory, user.is_some());
     // The old process ends before the file changes. So the file always describes the process that runs.
     if process.is_none() || !file_has_content(&path, &text).await {
-        stop(process.take(), user.as_ref()).await?;
+        stop(&directory, process.take(), user.as_ref()).await?;
         fs::write(&path, text)
             .await
             .map_err(NetError::file_io("write", &path))?;
@@ -215,9 +217,10 @@ fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
     // It refuses to start without the first one, although it does not use it. The last one leads it to its
     // configuration and its pid file below the home directory of somebody else.
     let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_BIND_SERVICE | CapabilitySet::DAC_READ_SEARCH;
+    let group_file = std::fs::File::create(directory.join(GROUP_FILE))?;
     Ok(ChildSetup {
         limits: LIMITS.to_vec(),
-        sandbox: Some(Sandbox::for_daemon(user, &policy, capabilities, &accounts)?),
+        sandbox: Some(Sandbox::for_daemon(user, &policy, capabilities, &accounts, group_file)?),
         ..ChildSetup::default()
     })
 }
@@ -239,7 +242,7 @@ pub async fn stop_unused(state: &Path, desired: &DesiredNetworks, links: &Observ
             continue;
         };
         let user = number.parse().ok().and_then(User::for_network);
-        stop(find_process(&directory).await, user.as_ref()).await?;
+        stop(&directory, find_process(&directory).await, user.as_ref()).await?;
         fs::remove_dir_all(&directory)
             .await
             .map_err(NetError::file_io("remove", &directory))?;
@@ -272,6 +275,32 @@ async fn find_process(directory: &Path) -> Option<OwnedFd> {
     arguments.any(|argument| argument == own.as_bytes()).then_some(process)
 }
 
+async fn read_group(directory: &Path) -> Option<Pid> {
+    let bytes = fs::read(directory.join(GROUP_FILE)).await.ok()?;
+    // For the kernel, 1 would stand for all processes.
+    let id = Some(i32::from_ne_bytes(bytes.try_into().ok()?)).filter(|id| *id > 1)?;
+    Pid::from_raw(id)
+}
+
+/// Warns if dnsmasq has found the host's account in place of the user of its network. Other programs have that account
+/// too, so its process group gets no signal.
+pub async fn account_warning(state: &Path, network: &PrivateNet) -> Option<String> {
+    let user = User::for_network(network.network.number)?;
+    let file = network_directory(state, &network.network)
+        .join(RUN_DIRECTORY)
+        .join("pid");
+    let pid: u32 = fs::read_to_string(file).await.ok()?.trim().parse().ok()?;
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).await.ok()?;
+    let has = |field: &str, id: u32| status.contains(&format!("\n{field}:\t{id}\t"));
+    (has("Gid", user.gid) && !has("Uid", user.uid)).then(|| {
+        format!(
+            "the dnsmasq of network {} runs as {ACCOUNT}, so the server may fail to end it if a guest takes it over. \
+             Give the server CAP_SYS_ADMIN, do not let nscd cache users, and then end process {pid}",
+            network.name
+        )
+    })
+}
+
 /// The processes in this network namespace with the group of a network, which they cannot change. Servers in other
 /// namespaces have the same groups.
 fn find_members(user: &User) -> io::Result<Vec<OwnedFd>> {
@@ -290,13 +319,18 @@ fn find_members(user: &User) -> io::Result<Vec<OwnedFd>> {
 }
 
 /// Ends dnsmasq and what it has started. One that was taken over may have another name or id than in its pid file.
-async fn stop(known: Option<OwnedFd>, user: Option<&User>) -> Result<(), NetError> {
+async fn stop(directory: &Path, known: Option<OwnedFd>, user: Option<&User>) -> Result<(), NetError> {
     if let Some(process) = known {
         terminate(process).await?;
     }
     let Some(user) = user else {
         return Ok(());
     };
+    // A search would miss one that keeps moving to a new process.
+    if let Some(group) = read_group(directory).await {
+        let killed = user.kill_group(group);
+        killed.map_err(NetError::file_io("stop dnsmasq in", directory))?;
+    }
     for _ in 0..STOP_ROUNDS {
         let members = find_members(user).map_err(|source| NetError::Io {
             what: "list the processes of dnsmasq".to_owned(),
@@ -352,6 +386,10 @@ async fn terminate(process: OwnedFd) -> Result<(), NetError> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Stdio;
+
+    use tokio::io::AsyncReadExt as _;
+
     use super::*;
     use crate::tests::sample;
 
@@ -411,5 +449,31 @@ pid-file=/state/pn7/run/pid
             std::fs::write(run.join("pid"), pid).unwrap();
             assert!(find_process(directory.path()).await.is_none(), "{pid}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_process_that_keeps_moving_is_ended() {
+        const MOVES: &str = "use POSIX; setuid(shift) or die; syswrite STDOUT, 'x'; \
+                             while (time < $^T + 30) { _exit(0) if fork; setpgid(0, 0); setsid() }";
+        // No other test has a network with this number.
+        let Some(user) = User::for_network(u16::MAX) else {
+            return;
+        };
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join(RUN_DIRECTORY)).unwrap();
+        let mut command = tokio::process::Command::new("/usr/bin/perl");
+        command.args(["-e", MOVES, &user.uid.to_string()]);
+        command.env_clear().stdout(Stdio::piped());
+        let setup = confine(directory.path(), &user).unwrap();
+        setup.apply_to(command.as_std_mut());
+        let mut first = command.spawn().unwrap();
+        let mut output = first.stdout.take().unwrap();
+        assert_eq!(output.read_u8().await.unwrap(), b'x');
+        first.wait().await.unwrap();
+
+        stop(directory.path(), None, Some(&user)).await.unwrap();
+        // The pipe closes with the last of them.
+        let closed = tokio::time::timeout(EXIT_TIMEOUT, output.read_u8()).await;
+        assert_eq!(closed.unwrap().unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -158,6 +158,7 @@ impl HostNetwork {
                 let (name, error) = (&network.name, error.message_with_causes());
                 warnings.push(format!("VMs in network {name} have no DNS or DHCP: {error}"));
             }
+            warnings.extend(dnsmasq::account_warning(&self.state_dir, network).await);
         }
         warnings.extend(firewall_warnings(&desired).await?);
         Ok(NetworkReport { mtu, refused, warnings })

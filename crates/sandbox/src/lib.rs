@@ -13,6 +13,7 @@ mod syscalls;
 mod users;
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
@@ -191,6 +192,8 @@ pub struct Sandbox {
     accounts: Option<CString>,
     /// The mount points that it drops from the mount namespace which it gets for that file.
     unused_mounts: Vec<CString>,
+    /// Gets the id of the daemon's process group, as the bytes of an `i32`.
+    group_file: Option<File>,
     ruleset: Option<OwnedFd>,
     filters: Vec<seccompiler::BpfProgram>,
 }
@@ -208,6 +211,7 @@ impl Sandbox {
             capabilities: CapabilitySet::empty(),
             accounts: None,
             unused_mounts: Vec::new(),
+            group_file: None,
             ruleset: policy
                 .map(Policy::ruleset)
                 .transpose()
@@ -224,14 +228,24 @@ impl Sandbox {
     /// It starts as root, with only these capabilities and the groups of `user`. Its calls to keep them do nothing, so
     /// the kernel takes them all at the switch. It looks the account up in the file `accounts`, or in that of the host if
     /// this process may not mount. It stays in its working directory.
-    pub fn for_daemon(user: &User, policy: &Policy, capabilities: CapabilitySet, accounts: &Path) -> io::Result<Self> {
+    ///
+    /// It gets a process group that neither it nor its children can leave. `group_file` gets the id, for
+    /// [`User::kill_group`].
+    pub fn for_daemon(
+        user: &User,
+        policy: &Policy,
+        capabilities: CapabilitySet,
+        accounts: &Path,
+        group_file: File,
+    ) -> io::Result<Self> {
         let root = User { uid: 0, ..user.clone() };
         let mut sandbox = Self::new(Some(&root), Some(policy))?;
         sandbox.capabilities = capabilities | CapabilitySet::SETUID;
         sandbox.accounts = Some(CString::new(accounts.as_os_str().as_bytes())?);
         sandbox.unused_mounts = policy.unused_mounts()?;
-        let filter = syscalls::ignored_for_daemon().map_err(io::Error::other)?;
-        sandbox.filters.push(filter);
+        sandbox.group_file = Some(group_file);
+        let filters = syscalls::daemon_filters().map_err(io::Error::other)?;
+        sandbox.filters.extend(filters);
         Ok(sandbox)
     }
 
@@ -239,6 +253,10 @@ impl Sandbox {
     ///
     /// Only makes system calls, because it also runs between fork and exec.
     pub fn enter(&self) -> io::Result<()> {
+        if let Some(file) = &self.group_file {
+            let group = rustix::process::setsid()?;
+            rustix::io::write(file, &group.as_raw_pid().to_ne_bytes())?;
+        }
         if let Some(accounts) = &self.accounts {
             match sys::replace_accounts(accounts) {
                 Ok(()) => sys::detach_mounts(&self.unused_mounts),

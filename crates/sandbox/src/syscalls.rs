@@ -83,16 +83,21 @@ pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
     ])
 }
 
-/// The calls with which a daemon keeps capabilities when it gives up root, or leaves its working directory, succeed and do
-/// nothing.
-pub fn ignored_for_daemon() -> Result<BpfProgram, BackendError> {
+/// The calls with which a daemon keeps capabilities when it gives up root, or leaves its working directory or its process
+/// group, succeed and do nothing. It gets no threads, which could outlive the one that `/proc` shows.
+pub fn daemon_filters() -> Result<[BpfProgram; 2], BackendError> {
+    let flag = CLONE_THREAD as u64;
+    let is_thread = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(flag), flag)?;
+    let denied = [(SYS_clone, vec![SeccompRule::new(vec![is_thread])?])];
     let keeps = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, PR_SET_KEEPCAPS as u64)?;
     let ignored = [
         (SYS_capset, Vec::new()),
         (SYS_chdir, Vec::new()),
+        (SYS_setsid, Vec::new()),
+        (SYS_setpgid, Vec::new()),
         (SYS_prctl, vec![SeccompRule::new(vec![keeps])?]),
     ];
-    compile(ignored.into(), 0)
+    Ok([compile(denied.into(), ENOSYS)?, compile(ignored.into(), 0)?])
 }
 
 fn compile(rules: BTreeMap<c_long, Vec<SeccompRule>>, errno: c_int) -> Result<BpfProgram, BackendError> {

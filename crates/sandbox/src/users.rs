@@ -2,12 +2,14 @@
 //!
 //! The ids of a VM follow from its UUID, so they are the same on all hosts and need no allocation.
 
+use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
 
 use plasmavmc_types::VmId;
-use rustix::process::{Gid, Uid};
+use rustix::io::Errno;
+use rustix::process::{Gid, Pid, Signal, Uid, kill_process_group};
 use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +17,8 @@ use serde::{Deserialize, Serialize};
 const FIRST_ID: u32 = 0x7000_0000;
 const END_ID: u32 = 0x7ffe_0000;
 const FIRST_NETWORK_ID: u32 = FIRST_ID + 16;
+/// No process runs as this user.
+const UNUSED_ID: u32 = FIRST_NETWORK_ID - 1;
 const FIRST_VM_ID: u32 = FIRST_NETWORK_ID + 0x1_0000;
 /// The users of all QEMUs, and of the tools of their VMs.
 pub const VM_UIDS: Range<u32> = FIRST_VM_ID..END_ID;
@@ -99,6 +103,22 @@ impl User {
                 .is_ok_and(|()| check())
         };
         std::thread::scope(|scope| scope.spawn(trial).join()).unwrap_or(false)
+    }
+
+    /// Kills the processes of this user in a process group. None escapes by forking. Those of other users get no signal, so
+    /// the id may have been reused.
+    pub fn kill_group(&self, group: Pid) -> io::Result<()> {
+        // The kernel lets a thread signal the processes of its real and of its effective user, and lets those of its real
+        // user signal it.
+        let kill = || -> io::Result<()> {
+            thread::set_thread_res_uid(Uid::from_raw(UNUSED_ID), Uid::from_raw(self.uid), None)?;
+            match kill_process_group(group, Signal::KILL) {
+                Ok(()) | Err(Errno::SRCH | Errno::PERM) => Ok(()),
+                Err(errno) => Err(errno.into()),
+            }
+        };
+        let killed = std::thread::scope(|scope| scope.spawn(kill).join());
+        killed.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     pub(crate) fn ids(&self) -> (Uid, Gid, Vec<Gid>) {

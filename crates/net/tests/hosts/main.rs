@@ -18,9 +18,10 @@ use std::time::{Duration, Instant};
 use lab::{NamespaceVm, NetNamespace, NetworkLab, STRANGER, VAULT, subnet};
 use nix::sys::socket::sockopt::{BindToDevice, TcpMaxSeg};
 use nix::sys::socket::{getsockopt, setsockopt};
-use plasmavmc_net::{DesiredNetworks, VlanNet};
+use plasmavmc_net::{DesiredNetworks, HostNetwork, VlanNet};
 use plasmavmc_sandbox::User;
 use plasmavmc_types::{BridgeName, ShortName, VlanId};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 const SOON: Duration = Duration::from_secs(5);
 
@@ -169,6 +170,23 @@ fn a_name_server_that_was_taken_over_keeps_its_pid_file_and_ends_with_its_networ
     for (child, has_ended) in children.iter_mut().zip([true, false]) {
         assert_eq!(child.as_mut().unwrap().try_wait().unwrap().is_some(), has_ended);
     }
+}
+
+#[test]
+fn a_host_warns_if_its_name_server_cannot_have_a_user_of_its_own() {
+    let lab = NetworkLab::new(1);
+    let wanted = lab.wanted(0, &[&NamespaceVm::new("web", 0, Some(7), 10)]);
+    let mut host = HostNetwork::new(lab.servers[0].path("networks"));
+    let warnings = lab.servers[0].space.within(|| {
+        let mut sets = capabilities(None).unwrap();
+        sets.effective.remove(CapabilitySet::SYS_ADMIN);
+        set_capabilities(None, sets).unwrap();
+        lab::runtime().block_on(host.apply(&wanted)).unwrap().warnings
+    });
+    assert!(
+        warnings.iter().any(|text| text.contains("runs as nobody")),
+        "{warnings:?}"
+    );
 }
 
 #[test]
