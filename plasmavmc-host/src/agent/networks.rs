@@ -125,14 +125,29 @@ impl HostNetworks {
     }
 
     /// Records the VMs that run here: a NIC may differ from its record until the next start.
-    pub fn set_running_vms(&self, running: RunningSpecs) {
-        super::send_if_changed(&self.running, running);
+    ///
+    /// Those that are `launching` keep what [`Self::add_incoming_vm`] has recorded.
+    pub fn set_running_vms(&self, mut running: RunningSpecs, launching: &[VmId]) {
+        self.running.send_if_modified(|known| {
+            running.extend(
+                launching
+                    .iter()
+                    .filter_map(|vm| Some((*vm, Arc::clone(known.get(vm)?)))),
+            );
+            std::mem::replace(known, running) != *known
+        });
+    }
+
+    /// Records a VM that migrates here before it has a QEMU, so that the cards which its record lacks have rules by then.
+    pub fn add_incoming_vm(&self, vm: VmId, spec: &VmSpec) {
+        self.running
+            .send_modify(|known| drop(known.insert(vm, Arc::new(spec.clone()))));
     }
 
     /// Waits until the networks of a VM are ready for all its cards.
     pub async fn wait_until_ready(&self, vm: VmId, spec: &VmSpec) -> Result<(), NetworkError> {
         let running_spec = self.running.borrow().get(&vm).cloned();
-        // The rules for the cards of a running VM are loaded already, and may differ from this specification.
+        // The rules for the cards of a running or incoming VM may differ from this specification. Each tap waits for its own.
         let is_new = |nic: &&Nic| !has_nic(running_spec.as_deref(), nic);
         let (mut needed, vlans, cards) = self.cache.read(|view| {
             let privates = spec.nics.iter().filter_map(|nic| private_network(view, nic));
@@ -146,7 +161,8 @@ impl HostNetworks {
             )
         });
         check_vlan_uplinks(&vlans)?;
-        needed.extend(vlans.into_iter().map(|network| network.name));
+        let privates = needed.clone();
+        needed.extend(vlans.iter().map(|network| network.name.clone()));
         if needed.is_empty() {
             return Ok(());
         }
@@ -156,7 +172,14 @@ impl HostNetworks {
         let is_known = |state: &NetworkApplyState, card: &GuestNic| {
             state.desired_state.guests.iter().any(|guest| is_same(guest, card))
         };
-        let has_all = |state: &NetworkApplyState| cards.iter().all(|card| is_known(state, card));
+        let has_all = |state: &NetworkApplyState| {
+            let applied = &state.desired_state;
+            let has_private = |name: &ShortName| applied.private_networks.iter().any(|it| it.name == *name);
+            let has_vlan = |network: &VlanNet| applied.vlans.iter().any(|it| it.vlan == network.vlan);
+            cards.iter().all(|card| is_known(state, card))
+                && privates.iter().all(has_private)
+                && vlans.iter().all(has_vlan)
+        };
         let mut state = self.state.clone();
         let reached = timeout(READY_TIMEOUT, state.wait_for(has_all)).await;
         let state = reached
@@ -174,8 +197,7 @@ impl HostNetworks {
         }
     }
 
-    /// Waits until the rules for a card on a bridge are loaded. They follow the records, from which the specification of
-    /// a VM that migrates may differ.
+    /// Waits until the rules for a card on a bridge are loaded.
     async fn wait_for_rules(&self, vm: VmId, card: &ShortName) -> Result<(), NetworkError> {
         let tap = tap_name(vm, card);
         let rules_in = |networks: &DesiredNetworks| networks.guests.iter().find(|guest| guest.tap == tap).cloned();

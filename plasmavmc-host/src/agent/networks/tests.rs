@@ -1,6 +1,7 @@
 use std::net::Ipv4Addr;
 use std::num::{NonZeroU16, NonZeroU64};
 
+use chainfire::kv::memory::MemoryKv;
 use plasmavmc_store::Entry;
 use plasmavmc_store::samples::{host_id, host_record, network, short_name, vm_id, vm_record};
 use plasmavmc_types::{
@@ -125,6 +126,36 @@ fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() 
     };
     view.put(Entry::Address(taken, vm_id(2)), 1);
     assert_eq!(guarded(&view, &running), (1, vec![(true, None)]));
+}
+
+#[tokio::test]
+async fn a_card_that_only_an_incoming_vm_has_is_guarded_until_its_launch_has_failed() {
+    let mut view = ClusterView::default();
+    view.put(network().into(), 1);
+    place(&mut view, 1, 1, card("lan", None));
+    let removed = Nic {
+        name: short_name("net1"),
+        mac: MacAddress::new([4; 6]).unwrap(),
+        ..card("lan", None)
+    };
+    let tap = tap_name(vm_id(1), &removed.name);
+    let runs = vm_record(1)
+        .spec()
+        .edit(|fields| fields.nics = vec![card("lan", None), removed]);
+
+    let (directory, stop) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+    let cache = Cache::start(Arc::new(MemoryKv::default()), stop.clone());
+    let (networks, _) = HostNetworks::start(host_id(1), cache, directory.path().to_owned(), stop.clone());
+    let is_guarded = || {
+        let desired = desired_state(&view, host_id(1), &networks.running.borrow(), &BTreeMap::new());
+        desired.guests.iter().any(|guest| guest.tap == tap)
+    };
+    networks.add_incoming_vm(vm_id(1), &runs.unwrap());
+    networks.set_running_vms(RunningSpecs::new(), &[vm_id(1)]);
+    assert!(is_guarded());
+    networks.set_running_vms(RunningSpecs::new(), &[]);
+    assert!(!is_guarded());
+    stop.cancel();
 }
 
 #[test]

@@ -126,6 +126,7 @@ async fn launch_receiver(
 ) -> Result<Machine, StartError> {
     let source = link.describe_source().await?;
     start.spec = source.spec.clone();
+    provisioner.networks.add_incoming_vm(start.id, &start.spec);
     let _lock = provisioner.vm_locks.lock(start.id).await;
     let planned = provisioner.plan_incoming(&start, source.incoming.clone());
     let (_permit, mut plan) = work::with_launch_permit(provisioner, permits, &start, planned).await?;

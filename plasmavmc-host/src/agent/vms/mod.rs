@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use plasmavmc_core::disk_space::PoolSpaceMap;
-use plasmavmc_core::reconcile::{HostSnapshot, HostVm, LocalVmState, UnstoredDeparture, reconcile};
+use plasmavmc_core::reconcile::{HostSnapshot, HostVm, LocalVmState, MachineActivity, UnstoredDeparture, reconcile};
 use plasmavmc_core::session::HostRights;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, Usage, VmId};
@@ -237,7 +237,15 @@ impl VmManager {
         // Before a VM starts again, so that it waits for the rules of its new cards.
         let machines = self.entries.iter();
         let running = machines.filter_map(|(vm, entry)| Some((*vm, entry.tracked.as_ref()?.state.spec.clone()?)));
-        self.deps.provisioner.networks.set_running_vms(running.collect());
+        let launching = self.vms_where(|entry| {
+            entry
+                .in_progress
+                .is_some_and(|it| it.activity == MachineActivity::Launch)
+        });
+        self.deps
+            .provisioner
+            .networks
+            .set_running_vms(running.collect(), &launching);
         for action in reconcile(&snapshot) {
             self.execute_action(action, &snapshot);
         }
