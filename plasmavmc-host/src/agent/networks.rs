@@ -444,7 +444,12 @@ fn desired_state(
             }
         }
         for nic in tap_nics(record.spec(), running_spec) {
-            guests.push((has_nic(running_spec, nic), nic_rules(view, *id, record.spec(), nic)));
+            let claim = match (is_direct(view, me, nic), has_nic(running_spec, nic)) {
+                (true, _) => TapClaim::Direct,
+                (false, true) => TapClaim::Open,
+                (false, false) => TapClaim::Planned,
+            };
+            guests.push((claim, nic_rules(view, *id, record.spec(), nic)));
         }
     }
     for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
@@ -479,15 +484,37 @@ fn has_nic(spec: Option<&VmSpec>, nic: &Nic) -> bool {
     spec.is_some_and(|spec| spec.nics.iter().any(|known| known.name == nic.name))
 }
 
+/// Whether a card is attached to a network card of this host instead of a bridge, by the last heartbeat.
+fn is_direct(view: &ClusterView, me: HostId, nic: &Nic) -> bool {
+    let NicNetwork::Named(network) = &nic.network else {
+        return false;
+    };
+    let heartbeat = view.hosts.get(&me).and_then(|host| host.heartbeat.as_ref());
+    view.host_record(me).zip(heartbeat).is_some_and(|(host, heartbeat)| {
+        view.direct_uplink(host.name(), &heartbeat.value.facts, network)
+            .is_some()
+    })
+}
+
+/// The claim of a card to the rules for the name of its tap, strongest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum TapClaim {
+    Open,
+    Planned,
+    /// Its link is in a namespace with rules of its own, and leaves the name free. It needs these once there is a bridge.
+    Direct,
+}
+
 /// Users can find card names that give the same tap name, and nft would refuse all rules of the host for that. The card
 /// that has the tap keeps its rules. The other one cannot get a tap.
-fn with_unique_taps(guests: Vec<(bool, GuestNic)>) -> Vec<GuestNic> {
-    let open = guests.iter().filter(|(has_tap, _)| *has_tap);
-    let mut taken: BTreeSet<String> = open.map(|(_, guest)| guest.tap.clone()).collect();
-    let unique = guests
-        .into_iter()
-        .filter(|(has_tap, guest)| *has_tap || taken.insert(guest.tap.clone()));
-    unique.map(|(_, guest)| guest).collect()
+fn with_unique_taps(mut guests: Vec<(TapClaim, GuestNic)>) -> Vec<GuestNic> {
+    let mut strongest: BTreeMap<String, TapClaim> = BTreeMap::new();
+    for (claim, guest) in &guests {
+        let known = strongest.entry(guest.tap.clone()).or_insert(*claim);
+        *known = (*known).min(*claim);
+    }
+    guests.retain(|(claim, guest)| strongest.get(&guest.tap) == Some(claim) && strongest.remove(&guest.tap).is_some());
+    guests.into_iter().map(|(_, guest)| guest).collect()
 }
 
 /// The cards of a VM that have taps. Those of its QEMU stay as they are until they are removed or QEMU ends, whatever

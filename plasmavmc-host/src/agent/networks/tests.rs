@@ -3,9 +3,10 @@ use std::num::{NonZeroU16, NonZeroU64};
 
 use chainfire::kv::memory::MemoryKv;
 use plasmavmc_store::Entry;
-use plasmavmc_store::samples::{host_id, host_record, network, short_name, vm_id, vm_record};
+use plasmavmc_store::samples::{heartbeat, host_id, host_record, network, short_name, vm_id, vm_record};
 use plasmavmc_types::{
-    AllowedPorts, BridgeName, ExposedPort, MacAddress, Network, NetworkKind, Placement, VlanId, VmRecord,
+    AllowedPorts, BridgeName, ExposedPort, Heartbeat, HeartbeatFields, InterfaceName, MacAddress, Network, NetworkKind,
+    Placement, VlanId, VmRecord,
 };
 
 use super::*;
@@ -204,6 +205,36 @@ fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules(
     let running = RunningSpecs::from([(vm_id(1), Arc::new(runs))]);
     let guests = desired_state(&view, host_id(1), &running, &BTreeMap::new()).guests;
     assert!(guests.iter().map(|guest| guest.mac).eq([other.mac]), "{guests:?}");
+}
+
+#[test]
+fn a_card_without_a_bridge_leaves_the_rules_for_its_name_to_a_card_on_a_bridge() {
+    let direct = Nic {
+        name: short_name("n9f213a468bd9837"),
+        ..card("lan", None)
+    };
+    let bridge = NicNetwork::Bridge(BridgeName::new("br0").unwrap());
+    let bridged = Nic::new(short_name("n7d8cb06ed8365d"), MacAddress::new([4; 6]).unwrap(), bridge);
+    let mut lan = network();
+    let NetworkKind::Lan(settings) = &mut lan.kind else {
+        panic!("it has a bridge");
+    };
+    settings.direct = true;
+    let mut fields = HeartbeatFields::clone(&heartbeat(1));
+    fields.facts.uplink = Some(InterfaceName::new("eth0").unwrap());
+    let me = host_record().id();
+    let mut view = ClusterView::default();
+    view.put(host_record().into(), 1);
+    view.put(Entry::Heartbeat(me, Heartbeat::new(fields).unwrap()), 1);
+    view.put(lan.into(), 1);
+    place(&mut view, 1, me.as_uuid().as_u128(), bridged.clone());
+    // Before the other card has its tap, and afterwards.
+    for nics in [vec![direct.clone()], vec![direct, bridged.clone()]] {
+        let runs = vm_record(1).spec().edit(|fields| fields.nics = nics).unwrap();
+        let running = RunningSpecs::from([(vm_id(1), Arc::new(runs))]);
+        let guests = desired_state(&view, me, &running, &BTreeMap::new()).guests;
+        assert!(guests.iter().map(|guest| guest.mac).eq([bridged.mac]), "{guests:?}");
+    }
 }
 
 #[test]
