@@ -21,7 +21,7 @@ mod nic;
 mod option;
 mod slots;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -133,6 +133,9 @@ pub struct IncomingLayout {
     pub scsi_ids: BTreeMap<ShortName, usize>,
     /// See [`VmResources::vhost_net`]. A guest can see it, so it is not switched on by a migration.
     pub vhost_net: bool,
+    /// The cards that the guest has not released. That their links are down arrives with its memory.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub disconnected_nics: BTreeSet<ShortName>,
 }
 
 /// Where an image is on this host.

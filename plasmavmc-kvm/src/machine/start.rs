@@ -140,6 +140,7 @@ async fn prepare_and_spawn(
     share_ceph_configs(&directory.path(), &mut resources.images)?;
     let line = command_line(&spec, id, &plan.capabilities, &resources)?;
     let channels = GuestChannels::listen(directory, spec.name.as_str())?;
+    let disconnected_nics = resources.incoming.as_ref().map(|it| it.disconnected_nics.clone());
     let record = StartRecord {
         id,
         attempt,
@@ -147,7 +148,7 @@ async fn prepare_and_spawn(
         host: plan.capabilities,
         placed: resources,
         slots: line.slots,
-        disconnected_nics: Default::default(),
+        disconnected_nics: disconnected_nics.unwrap_or_default(),
     };
     directory.write_record(&record)?;
     let key = ChildKey { vm: id, attempt };

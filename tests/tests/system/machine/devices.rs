@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use plasmavmc_kvm::images::QemuImg;
-use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
+use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError, launch};
 use plasmavmc_kvm::qga::ExecExit;
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
-use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName};
+use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName, VmId};
+use uuid::Uuid;
 
 use super::{SOON, at_a_place, exec};
 
@@ -138,6 +139,14 @@ mod slow {
             let after = machine.agent().exec(&ping, SOON).await?;
             assert!(after.end == ExecExit::Exited(1), "{after:?}");
             assert!(machine.state().borrow().disconnected_nics.contains(&name));
+
+            // The destination of a migration has to know it too, or it would never reconnect the card.
+            let source = machine.describe().await?;
+            let mut plan = place.start_plan(VmId::from_uuid(Uuid::new_v4()), source.spec);
+            plan.resources.incoming = Some(source.incoming);
+            let destination = launch(place.hypervisor(), plan).await?;
+            assert!(destination.state().borrow().disconnected_nics.contains(&name));
+            destination.kill().await?;
 
             machine.change_devices(HotplugCommand::ReconnectNic { name }).await?;
             assert!(machine.state().borrow().disconnected_nics.is_empty());
