@@ -134,7 +134,8 @@ pub struct QuotaArgs {
     /// Network that the user can connect VMs to (repeatable) [default: private]
     #[arg(long, value_name = "NAME", requires = "only")]
     pub network: Vec<String>,
-    /// Ports of the hosts that the user can expose, such as 80,8000-8100 [default: none]
+    /// Ports of the hosts that the user can expose, such as 80,8000-8100. A service of a host cannot start while
+    /// its port is exposed [default: none]
     #[arg(long, value_name = "PORTS", requires = "only")]
     pub ports: Option<String>,
 }

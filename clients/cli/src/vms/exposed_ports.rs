@@ -6,6 +6,8 @@ use plasmavmc_proto::api::{Host, ListHostsRequest, Vm, VmSpec};
 use crate::context::Context;
 use crate::loopback::is_loopback;
 
+const PORT_IS_TAKEN: &str = "A service of a host cannot start while its port is exposed";
+
 /// Prints the addresses of a VM's exposed ports, in human-readable output only.
 pub async fn print_endpoints(context: &Context, vm: &Vm) {
     let spec = vm.spec.as_ref().filter(|spec| !spec.exposed_ports.is_empty());
@@ -42,7 +44,7 @@ fn endpoints_text(spec: &VmSpec, hosts: &[Host]) -> Option<String> {
         true => ", reachable only from the hosts themselves: they advertise only loopback addresses",
         false => "",
     };
-    Some(format!("{open} at {}{only}", addresses.join(", ")))
+    Some(format!("{open} at {}{only}. {PORT_IS_TAKEN}", addresses.join(", ")))
 }
 
 #[cfg(test)]
@@ -68,7 +70,11 @@ mod tests {
                 exposed_ports: exposed.collect(),
                 ..VmSpec::default()
             };
-            assert_eq!(endpoints_text(&spec, hosts).as_deref(), expected);
+            let warning = "A service of a host cannot start while its port is exposed";
+            assert_eq!(
+                endpoints_text(&spec, hosts),
+                expected.map(|open| format!("{open}. {warning}"))
+            );
         };
         let lan = [
             host("10.0.0.1:50051", State::Alive),

@@ -180,7 +180,8 @@ const forwardPort = (vm: Vm, known?: ExposedPort) =>
     Fields: ({ form, vm }) => (
       <>
         <p>
-          TCP connections to this port of any host reach the VM, wherever it runs.
+          TCP connections to this port of any host reach the VM, wherever it runs. A service of a host cannot start
+          while its port is forwarded.
           {!vm.spec?.nics.some(({ address }) => address) && ' The VM needs a card in a private network.'}
         </p>
         <div class="row">
