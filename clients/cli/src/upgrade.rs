@@ -21,6 +21,9 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const UNREACHABLE_MESSAGE: &str = "the host is unreachable, so nothing was installed. To skip it, specify the other hosts with \
      --host";
 
+const WAY_BACK_NOTE: &str = "if the new server of a host does not start, --back cannot reach it: install the old version on \
+     that host with apt-get first";
+
 pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if !args.yes && !is_interactive() {
         return Err(Failure::Usage(
@@ -31,7 +34,10 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if args.finish {
         return finish(context, &status, args.yes).await;
     }
-    let hosts = select_hosts(context, &status, &args.hosts).await?;
+    let hosts = select_hosts(context, &status, &args).await?;
+    if !args.back {
+        context.print_note(WAY_BACK_NOTE);
+    }
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let names = names.join(", ");
     let ask = |what: String| {
@@ -84,11 +90,15 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         Ok(ended) => context.print(&ended, || format!("version {version} is running on {names}"))?,
         Err(failure) => return Err(failed_host_error(context, &failure).await.unwrap_or(failure)),
     }
+    note_new_features(context).await;
+    Ok(())
+}
+
+async fn note_new_features(context: &Context) {
     let status = context.call("get the cluster status", ClusterStatusRequest {}).await;
     if status.is_ok_and(|it| it.hosts_feature_level > it.feature_level) {
         context.print_note("to use its new features, which ends the way back: plasmavmc cluster upgrade --finish");
     }
-    Ok(())
 }
 
 fn previous_version(status: &ClusterStatus) -> Result<String, Failure> {
@@ -136,8 +146,9 @@ async fn failed_host_error(context: &Context, failure: &Failure) -> Option<Failu
 }
 
 /// Fails if one of the hosts is offline.
-async fn select_hosts(context: &Context, status: &ClusterStatus, named: &[String]) -> Result<Vec<Host>, Failure> {
+async fn select_hosts(context: &Context, status: &ClusterStatus, args: &UpgradeArgs) -> Result<Vec<Host>, Failure> {
     let client = &context.client;
+    let named = &args.hosts;
     let mut hosts = client.call("list hosts", ListHostsRequest::default()).await?.hosts;
     let mut ids = Vec::new();
     for name in named {
@@ -146,9 +157,31 @@ async fn select_hosts(context: &Context, status: &ClusterStatus, named: &[String
     hosts.retain(|host| named.is_empty() || ids.contains(&host.id));
     let is_unreachable = |host: &&Host| !status.members.iter().any(|it| it.name == host.name && it.is_reachable);
     if let Some(host) = hosts.iter().find(is_unreachable) {
-        return Err(upgrade_error(host, UNREACHABLE_MESSAGE));
+        // A server that has never started has not reported its version either, so the host still shows the old one.
+        let known = [
+            args.to.as_deref().unwrap_or_default(),
+            &status.previous_version,
+            &host.version,
+        ];
+        let old_version = known.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
+        return Err(upgrade_error(host, &unreachable_text(args.back, old_version)));
     }
     Ok(hosts)
+}
+
+/// Only its server can install a package on a host. `old_version` is empty if it is not known.
+fn unreachable_text(goes_back: bool, old_version: &str) -> String {
+    if !goes_back {
+        return UNREACHABLE_MESSAGE.to_owned();
+    }
+    let version = if old_version.is_empty() {
+        "OLD_VERSION"
+    } else {
+        old_version
+    };
+    format!(
+        "{UNREACHABLE_MESSAGE}. If its new server does not start, run this on it: sudo apt-get install plasmavmc={version}"
+    )
 }
 
 async fn send_package(
@@ -205,5 +238,17 @@ fn upgrade_error(host: &Host, problem: &str) -> Failure {
         host: host.name.clone(),
         problem: problem.to_owned(),
         is_drained: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_way_back_for_an_unreachable_host_is_a_command_with_the_old_version() {
+        assert!(unreachable_text(true, "0.1.0").ends_with("sudo apt-get install plasmavmc=0.1.0"));
+        assert!(unreachable_text(true, "").ends_with("plasmavmc=OLD_VERSION"));
+        assert_eq!(unreachable_text(false, "0.1.0"), UNREACHABLE_MESSAGE);
     }
 }

@@ -226,7 +226,7 @@ export function Upgrade() {
     <FormDialog title="Upgrade PlasmaVMC" form={form} action="Upgrade" send={send} isDangerous>
       <p>
         The package is installed as root on one host after the other. VMs keep running. You can go back until you finish
-        the upgrade.
+        the upgrade. If the new server of a host does not start, install the old version on that host with apt-get.
       </p>
       <Field
         label="Version"
