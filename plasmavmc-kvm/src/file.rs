@@ -35,6 +35,8 @@ pub const START_RECORD: &str = "machine.json";
 pub const FROZEN_MARKER: &str = "frozen";
 /// Exists while the guest is paused because a replica joins or leaves.
 pub const HALTED_MARKER: &str = "halted";
+/// Exists while a change of replicas may have left a disk on a node that fails the guest's requests.
+pub const CHANGING_MARKER: &str = "changing";
 /// Exists while the guest agent may have frozen the guest's file systems for us.
 pub const QUIESCED_MARKER: &str = "quiesced";
 

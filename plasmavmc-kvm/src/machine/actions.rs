@@ -7,15 +7,13 @@ use plasmavmc_types::{AgentPolicy, PauseCause, QemuRunState};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::context::{MachineContext, query_status};
+use super::context::{MachineContext, PAUSE_RETRY_INTERVAL, query_status};
 use super::error::MachineError;
 use super::{MachineAction, PhaseError, QemuPhase, timeouts};
 use crate::runtime::RuntimeDirectory;
 
 /// A guest that is still booting does not notice its power button, so it is pressed again.
 const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(5);
-/// A replica change lasts a few of these intervals.
-const PAUSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Lets the guest execute, for the first time or again.
 pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(), MachineError> {
@@ -43,9 +41,9 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
     Ok(())
 }
 
-/// Sends a command that lets the guest execute. In the middle of a change of replicas, the guest's reads would fail.
+/// Sends a command that lets the guest execute.
 async fn resume_guest(context: &MachineContext, action: MachineAction, command: &str) -> Result<(), MachineError> {
-    let Ok(_pausing) = tokio::time::timeout(timeouts::DISK_COMMAND, context.channels.pause_lock.lock()).await else {
+    let Ok(_pausing) = tokio::time::timeout(timeouts::DISK_COMMAND, context.channels.lock_for_resume()).await else {
         let reason = PhaseError::WaitingForDisk;
         return Err(MachineError::InvalidState { action, reason });
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plasmavmc_guard::wire::ChildKey;
 use plasmavmc_types::{AgentPolicy, QemuRunState};
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::error::MachineError;
 use super::{Hypervisor, MachineAction, MachineState, PhaseError, QemuPhase};
@@ -20,6 +20,8 @@ use crate::telemetry::Telemetry;
 
 /// How much console output is kept for clients that attach later.
 const SCROLLBACK_BYTES: usize = 256 * 1024;
+/// A replica change lasts a few of these intervals.
+pub(super) const PAUSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Our ends of the channels into a guest. QEMU connects to them, and reconnects to those of the next server.
 #[derive(Debug)]
@@ -39,6 +41,19 @@ pub struct GuestChannels {
 }
 
 impl GuestChannels {
+    /// Waits until the guest may be resumed. In the middle of a change of replicas, its reads would fail. The keeper of
+    /// the replicas finishes a change that was interrupted.
+    pub(super) async fn lock_for_resume(&self) -> MutexGuard<'_, ()> {
+        loop {
+            let pausing = self.pause_lock.lock().await;
+            if !crate::file::is_marker(&self.directory.join(crate::file::CHANGING_MARKER)) {
+                return pausing;
+            }
+            drop(pausing);
+            tokio::time::sleep(PAUSE_RETRY_INTERVAL).await;
+        }
+    }
+
     /// For a QEMU that is about to be started.
     pub(super) fn listen(directory: &RuntimeDirectory, vm: &str) -> Result<Self, MachineError> {
         Self::listen_with_history(directory, vm, Box::new(Vec::new))

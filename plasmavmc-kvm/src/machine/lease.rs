@@ -126,8 +126,7 @@ fn pause_guest(qmp: Qmp) {
 }
 
 async fn resume_guest(qmp: &Qmp, channels: &GuestChannels, should_resume: bool) -> Result<QemuRunState, QmpError> {
-    // In the middle of a change of replicas, the guest's reads would fail.
-    let _pausing = channels.pause_lock.lock().await;
+    let _pausing = channels.lock_for_resume().await;
     if should_resume {
         match qmp.execute_raw("cont", json!({}), timeouts::COMMAND).await {
             // The guest has powered off or panicked meanwhile; the status query below shows which.

@@ -14,6 +14,7 @@ use super::replica::{
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::{disk_node, top_node_options};
 use crate::file;
+use crate::pool_fs::if_exists;
 use crate::qmp::{Qmp, QmpError};
 
 /// After this time, QEMU's main loop counts as blocked.
@@ -39,6 +40,7 @@ impl Replication {
         self.watch_writes().await?;
         seal(self.qmp.clone()).await?;
         self.execute_plans(plans).await?;
+        self.finish_change()?;
         // A user or a thaw may have resumed the guest after the seal.
         self.check_no_writes().await
     }
@@ -50,7 +52,8 @@ impl Replication {
 
         let plans = self.plan_quorum_change(staying).await?;
         self.halt_guest().await?;
-        self.execute_plans(plans).await
+        self.execute_plans(plans).await?;
+        self.finish_change()
     }
 
     /// Pauses the guest, flushes a disk and its replicas, and takes them out, so that they stay identical. The disk can
@@ -192,8 +195,19 @@ impl Replication {
         Ok(plans.collect())
     }
 
+    /// Lets a thaw or a resume go on. All disks must be usable.
+    pub(super) fn finish_change(&self) -> Result<(), ReplicationError> {
+        if_exists(std::fs::remove_file(self.directory.join(file::CHANGING_MARKER)))?;
+        Ok(())
+    }
+
+    /// No thaw and no resume gets past the marker until [`Self::finish_change`], also if this server ends.
     async fn execute_plans(&self, plans: Vec<QmpBatch>) -> Result<(), ReplicationError> {
+        let marker = self.directory.join(file::CHANGING_MARKER);
         for commands in plans {
+            if !file::is_marker(&marker) {
+                file::replace_file(&marker)?;
+            }
             self.qmp.execute_all(commands, DISK_COMMAND_TIMEOUT).await?;
         }
         Ok(())

@@ -129,6 +129,10 @@ impl Replication {
         };
         let replicas: Vec<ReplicaName> = known.iter().filter(is_in).cloned().collect();
         let is_complete = self.disks.iter().all(|disk| graph.has_exact_members(disk, &replicas));
+        if is_complete {
+            // The last server may have ended just before the first command of a change, or just after the last one.
+            self.finish_change()?;
+        }
         Ok(AttachedReplicas { replicas, is_complete })
     }
 

@@ -7,6 +7,7 @@
 //!     machine.json         what is started, written before it is
 //!     frozen               exists while the guest is paused because the lease expired; a thaw resumes it
 //!     halted               exists while the guest is paused because a replica joins or leaves
+//!     changing             exists until a change of replicas is finished; nothing resumes the guest before
 //!     qmp.sock             QEMU listens
 //!     copies.sock content.sock     QEMU listens, if its disks can have replicas
 //!     qga.sock agent.sock console.sock     we listen

@@ -323,3 +323,26 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         scene.check_records(acked, place.directory())
     });
 }
+
+#[test]
+fn a_thaw_waits_until_an_interrupted_change_is_finished() {
+    at_a_place(async |place| {
+        let scene = ReplicaFixture::begin(&place).await?;
+        scene.machine.freeze().await?;
+        // QEMU has no such replica, so the change ends with a disk on the node that fails every request.
+        let unknown = ReplicaName::new(COPY, 1, "boot-1");
+        ensure!(scene.copies.add_replica(&unknown, &[], async |_| Ok(())).await.is_err());
+
+        let mut thawed = std::pin::pin!(scene.machine.thaw());
+        ensure!(
+            tokio::time::timeout(Duration::from_millis(500), &mut thawed)
+                .await
+                .is_err()
+        );
+        scene.copies.retain_replicas(&[]).await?;
+        thawed.await?;
+        scene.copies.resume_guest(&[]).await?;
+        scene.writes().await?;
+        Ok(scene.machine.kill().await?)
+    });
+}
