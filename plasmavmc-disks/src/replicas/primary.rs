@@ -94,6 +94,7 @@ impl PrimaryReplicator {
         let directory = deps.runtime_dir(replica_set.vm);
         let spec = Arc::clone(&machine.state().borrow().spec);
         let replication = Replication::connect(&directory, &spec).await?;
+        let replication = replication.with_freeze_probe(machine.freeze_probe());
         let has_failed_disk = Arc::<AtomicBool>::default();
         let (theirs, wakes) = (Arc::clone(&has_failed_disk), Arc::clone(shared));
         let follows_disk = replication.watch_local_disk(move |has_failed| {

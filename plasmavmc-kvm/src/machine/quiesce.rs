@@ -19,7 +19,7 @@ use super::task::{MachineTask, MonitorState};
 use super::{MachineAction, QemuPhase, timeouts};
 use crate::file;
 use crate::file::replace_file;
-use crate::qmp::{Qmp, QmpEvents};
+use crate::qmp::{FreezeProbe, Qmp, QmpEvents};
 
 /// A guest first writes out all that it has cached.
 const FSFREEZE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,7 +61,17 @@ impl Machine {
         // If it stays frozen, the request below says so.
         let _ = tokio::time::timeout(timeouts::SHORT_FREEZE, thawed).await;
         let qmp = self.send_command(MachineCommand::GetMonitor).await?.monitor;
-        Ok((qmp.ok_or(MachineError::Closed)?, changing))
+        let qmp = qmp.ok_or(MachineError::Closed)?;
+        Ok((qmp.with_freeze_probe(self.freeze_probe()), changing))
+    }
+
+    /// Once the thaw has begun, the guard has let QEMU run again.
+    pub fn freeze_probe(&self) -> FreezeProbe {
+        let receiver = self.state();
+        FreezeProbe::new(move || {
+            let state = receiver.borrow();
+            state.frozen && !state.thawing
+        })
     }
 
     /// These counters of `query-blockstats`, summed over all disks.

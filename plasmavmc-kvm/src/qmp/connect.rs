@@ -97,6 +97,7 @@ async fn connect_and_negotiate(
         events: events.downgrade(),
         closed: see_end,
         peer_pid,
+        freeze_probe: None,
     };
     let task = QmpTask {
         stream,

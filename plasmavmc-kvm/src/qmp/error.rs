@@ -37,6 +37,12 @@ pub enum QmpError {
     #[error("QEMU did not respond to {command} within {} s; the command might still complete", after.as_secs_f32())]
     TimedOut { command: String, after: Duration },
     /// It may have been executed.
+    #[error(
+        "the VM is frozen because its host could not renew its lease in time, so {command} did not complete: check \
+         the cluster status"
+    )]
+    Frozen { command: String },
+    /// It may have been executed.
     #[error("the connection closed before QEMU responded to {command}, which might have been executed: {reason}")]
     Interrupted { command: String, reason: Arc<CloseReason> },
     /// Certainly not executed.

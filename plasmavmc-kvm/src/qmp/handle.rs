@@ -9,6 +9,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::error::{CloseReason, QmpError};
 use super::event::{QmpEvent, QmpEvents};
+use super::freeze::{FreezeProbe, ThawWait};
 use super::session::SessionRequest;
 use super::task::{QmpCaller, QmpRequest};
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, MAX_COMMAND_BYTES};
@@ -21,9 +22,16 @@ pub struct Qmp {
     pub(super) events: broadcast::WeakSender<QmpEvent>,
     pub(super) closed: watch::Receiver<Option<Arc<CloseReason>>>,
     pub(super) peer_pid: Option<i32>,
+    pub(super) freeze_probe: Option<FreezeProbe>,
 }
 
 impl Qmp {
+    /// The commands of this handle and its clones wait for the thaw of a frozen VM, instead of timing out.
+    pub(crate) fn with_freeze_probe(mut self, probe: FreezeProbe) -> Self {
+        self.freeze_probe = Some(probe);
+        self
+    }
+
     /// The process that opened the monitor's socket, as the kernel reports it. A server that adopts a QEMU compares it
     /// with the process that it expects.
     pub fn peer_pid(&self) -> Option<i32> {
@@ -105,6 +113,10 @@ impl Qmp {
         let token = QmpCaller {
             name: command.to_owned(),
             timeout,
+            thaw: self
+                .freeze_probe
+                .clone()
+                .map(|probe| ThawWait::new(probe, Instant::now())),
             reply_to,
         };
         let request = QmpRequest::Execute(SessionRequest {

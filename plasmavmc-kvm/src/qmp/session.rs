@@ -236,6 +236,20 @@ impl<T> QmpSession<T> {
         waiting.chain(sent.map(|(deadline, _)| *deadline)).min()
     }
 
+    /// Gives each command whose deadline has passed the one that `next` returns, if any.
+    pub fn extend_deadlines(&mut self, now: Instant, next: impl Fn(&mut T) -> Option<Instant>) {
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.deadline <= now) {
+            waiting.deadline = next(&mut waiting.token).unwrap_or(waiting.deadline);
+        }
+        for command in self.in_flight.values_mut() {
+            if let Some((deadline, token)) = &mut command.caller
+                && *deadline <= now
+            {
+                *deadline = next(token).unwrap_or(*deadline);
+            }
+        }
+    }
+
     /// Reports all commands whose deadline has passed.
     pub fn expire_commands(&mut self, now: Instant, outputs: &mut Vec<SessionOutput<T>>) {
         let waiting = std::mem::take(&mut self.waiting).into_iter();

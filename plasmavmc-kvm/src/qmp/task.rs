@@ -17,6 +17,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::error::{CloseReason, QmpError};
 use super::event::QmpEvent;
+use super::freeze::ThawWait;
 use super::limits::ReadPace;
 use super::session::{QmpOutcome, QmpSession, SessionOutput, SessionRequest};
 use crate::channel::wait_for_deadline;
@@ -36,15 +37,23 @@ pub(super) enum QmpRequest {
 pub(super) struct QmpCaller {
     pub name: String,
     pub timeout: Duration,
+    pub thaw: Option<ThawWait>,
     pub reply_to: oneshot::Sender<Result<Value, QmpError>>,
 }
 
 impl QmpCaller {
+    /// The next deadline, if a freeze is the reason why the last one has passed.
+    fn next_deadline(&mut self, now: Instant) -> Option<Instant> {
+        self.thaw.as_mut()?.extends_deadline(now).then_some(now + self.timeout)
+    }
+
     fn reply(self, outcome: QmpOutcome) {
+        let is_frozen = self.thaw.is_some_and(|thaw| thaw.is_frozen);
         let command = self.name;
         let after = self.timeout;
         let result = match outcome {
             QmpOutcome::Answered(result) => result.map_err(|refusal| QmpError::Refused { command, refusal }),
+            _ if is_frozen => Err(QmpError::Frozen { command }),
             QmpOutcome::NotSent => Err(QmpError::NotSent { command, after }),
             QmpOutcome::TimedOut => Err(QmpError::TimedOut { command, after }),
         };
@@ -123,7 +132,9 @@ impl QmpTask {
                 () = wait_for_deadline(deadline) => {}
             }
             let pause = pace.record(Instant::now(), read_bytes, outputs.len());
-            session.expire_commands(Instant::now(), &mut outputs);
+            let now = Instant::now();
+            session.extend_deadlines(now, |caller| caller.next_deadline(now));
+            session.expire_commands(now, &mut outputs);
             self.dispatch_outputs(&mut outputs);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;

@@ -38,7 +38,7 @@ use serde_json::{Value, json};
 
 use crate::argv::is_replicable;
 use crate::file;
-use crate::qmp::{ConnectError, Qmp, QmpError, connect_oob};
+use crate::qmp::{ConnectError, FreezeProbe, Qmp, QmpError, connect_oob};
 
 use graph::BlockGraph;
 
@@ -109,6 +109,13 @@ impl Replication {
             qmp: connection.qmp,
             disks: spec.disks.iter().filter(|disk| is_replicable(disk)).cloned().collect(),
         })
+    }
+
+    /// Lets the commands to QEMU wait for the thaw of a frozen VM, instead of timing out.
+    #[must_use]
+    pub fn with_freeze_probe(mut self, probe: FreezeProbe) -> Self {
+        self.qmp = self.qmp.with_freeze_probe(probe);
+        self
     }
 
     /// Ends the connection, so that another one can be made.

@@ -46,6 +46,26 @@ fn a_short_freeze_delays_a_change_of_layers_and_is_not_blamed_on_qemu() {
 }
 
 #[test]
+fn a_command_for_a_change_of_layers_outlasts_a_freeze() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("outlasts", "", |_| {})?).await?;
+        machine.cont().await?;
+        let pid = Pid::from_raw(machine.state().borrow().pid).unwrap();
+        let (qmp, _devices) = machine.borrow_monitor().await?;
+        machine.freeze().await?;
+        kill_process(pid, Signal::STOP)?;
+
+        let command = qmp.execute_raw("query-status", serde_json::json!({}), Duration::from_millis(200));
+        let mut command = std::pin::pin!(command);
+        assert!(timeout(Duration::from_secs(1), &mut command).await.is_err());
+        kill_process(pid, Signal::CONT)?;
+        command.await?;
+        machine.thaw().await?;
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_guest_boots_works_reboots_and_stops() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("life", "", |_| {})?).await?;
