@@ -268,7 +268,7 @@ fn a_resync_uses_a_new_export_and_leaves_a_stale_replica_usable() {
 }
 
 #[test]
-fn a_host_whose_disk_fails_gives_the_vm_to_one_that_has_everything() {
+fn a_host_whose_disk_fails_leaves_the_choice_of_the_next_host_to_the_leader() {
     let cluster = cluster(None);
     let failed = PrimaryQemu {
         has_failed_disk: true,
@@ -277,8 +277,11 @@ fn a_host_whose_disk_fails_gives_the_vm_to_one_that_has_everything() {
     let (copies, owner) = commit_of(&cluster, owner_step(&cluster, Some(&failed)));
     assert_eq!(
         (state(&copies, 1), owner, copies.live),
-        (ReplicaState::OutOfSync, host_id(2), false)
+        (ReplicaState::OutOfSync, host_id(1), false)
     );
+    let given_up = with(cluster, |record| *record = copies);
+    assert!(leader::has_lost_primary(&known(&given_up)));
+    assert_eq!(owner_step(&given_up, Some(&failed)), None);
 }
 
 #[test]

@@ -209,6 +209,17 @@ fn a_host_that_may_not_run_the_vm_hands_its_disks_over() {
 }
 
 #[test]
+fn a_vm_whose_own_disk_has_failed_starts_only_on_a_host_that_may_run_it() {
+    let mut cluster = with_replica(ReplicaState::InSync);
+    let record = copies(&mut cluster);
+    record.live = false;
+    record.replicas.get_mut(&host_id(1)).unwrap().state = ReplicaState::OutOfSync;
+    assert_eq!(outcome(&cluster), (host_id(3), true, None));
+    let (host, may_start, to) = outcome(&cluster.with_host_mode(3, HostMode::Draining));
+    assert_eq!((host, may_start, to.is_some()), (host_id(3), false, true));
+}
+
+#[test]
 fn a_handover_goes_to_another_host_if_its_destination_keeps_failing() {
     let pools = vec![PoolName::new("default").unwrap()];
     let mut copying = fenced(with_replica(ReplicaState::InSync), 1).with_host_mode(3, HostMode::Draining);

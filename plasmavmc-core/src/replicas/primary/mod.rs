@@ -161,7 +161,7 @@ pub fn next_action(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
     if qemu.has_failed_disk
         && let Some(successor) = replica_set.in_sync_except(input.host).next()
     {
-        return fail_over_to(input, successor);
+        return give_up_failed_disk(input, successor);
     }
     if !replica_set.replicas.value.live {
         return start::next_prelaunch_action(input, qemu);
@@ -203,18 +203,18 @@ fn next_running_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<P
     }
 }
 
-/// Fails over to an in-sync host because the local disk has failed.
-fn fail_over_to(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAction> {
+/// Takes the local replica out of the set, while `successor` has every write. The leader then places the VM by its
+/// rules. The guest stays paused until then: a kill would count as a crash.
+fn give_up_failed_disk(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAction> {
     let replica_set = input.set;
     let mut next = replica_set.next_record()?;
-    let local = next.replicas.get_mut(&input.host)?;
+    let local = next.replicas.get_mut(&input.host);
+    let local = local.filter(|local| local.state == ReplicaState::InSync)?;
     *local = mark_out_of_sync(local, input.now_ms);
     next.live = false;
     next.moving = None;
     let write = replica_set.expect_sessions(replica_set.write_record(next), [input.host, successor]);
-    Some(PrimaryAction::Commit(Box::new(
-        replica_set.set_primary(successor, write)?,
-    )))
+    Some(PrimaryAction::Commit(Box::new(write)))
 }
 
 impl PrimaryInput<'_> {
