@@ -197,7 +197,7 @@ impl<'a> ControlPlanner<'a> {
     /// Whether the destination of a handover still fails after the time for a retry, and another one is worth trying.
     fn is_handover_stuck(&self, set: &ReplicaSet<'_>) -> bool {
         let latest = self.latest_decisions.get(&set.vm);
-        let tried = set.replicas.value.replicas.keys().filter(|host| !set.is_member(**host));
+        let tried = set.replicas.value.replicas.values().filter(|it| it.is_incomplete);
         set.handover().is_some_and(|to| cannot_receive(set, to))
             && latest.is_none_or(|decision| self.now_ms.abs_diff(decision.at_ms) >= RETRY_DELAY_MS)
             && tried.count() < MAX_HANDOVER_TARGETS

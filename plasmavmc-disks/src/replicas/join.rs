@@ -68,6 +68,8 @@ struct JoinFailure {
 pub(super) struct Joins {
     pub current: Option<Join>,
     failures: BTreeMap<HostId, JoinFailure>,
+    /// Its failure is reported first: the leader gives a handover another destination only if it learns of it.
+    destination: Option<HostId>,
 }
 
 impl Joins {
@@ -112,6 +114,7 @@ impl Joins {
 
     /// Notes the outcome of the resync. Ends and returns it if it has failed, or the record no longer asks for it.
     pub fn update(&mut self, set: &ReplicaSet<'_>) -> Option<Join> {
+        self.destination = set.destination();
         self.failures.retain(|host, _| {
             set.has_open_session(*host)
                 && set
@@ -164,10 +167,9 @@ impl Joins {
     /// Not while a retry has been running for long: a resync may take hours.
     pub fn failure_message(&self) -> Option<String> {
         let is_relevant = |failure: &&JoinFailure| self.current.is_none() || failure.until.elapsed() < MAX_BACKOFF;
-        self.failures
-            .values()
-            .find(is_relevant)
-            .map(|failure| failure.text.clone())
+        let of_destination = self.destination.and_then(|host| self.failures.get(&host));
+        let mut failures = of_destination.into_iter().chain(self.failures.values());
+        failures.find(is_relevant).map(|failure| failure.text.clone())
     }
 
     /// Why the replica on this host cannot join, after four consecutive failures.
@@ -177,5 +179,26 @@ impl Joins {
             .get(&host)
             .filter(|failure| failure.backoff >= MIN_BACKOFF * 8)?;
         Some(failure.text.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn the_failure_of_the_destination_is_reported_before_others() {
+        let mut joins = Joins {
+            destination: Some(HostId::from_uuid(Uuid::from_u128(3))),
+            ..Joins::default()
+        };
+        assert_eq!(joins.failure_message(), None);
+        for (number, name) in [(2, "h2"), (3, "h3")] {
+            let id = Uuid::from_u128(number);
+            joins.postpone(VmId::from_uuid(id), HostId::from_uuid(id), name, "timed out");
+        }
+        assert_eq!(joins.failure_message(), Some(sync_failure_prefix("h3") + "timed out"));
     }
 }

@@ -139,9 +139,10 @@ pub fn next_offline_action(input: &PrimaryInput<'_>, resync: Option<Resync>) -> 
             .filter(|_| resync.phase == ResyncPhase::Flushed)?;
         return mark_in_sync(input, resync.to, entry);
     }
+    // The destination comes first, so that hosts which fail slowly do not take turns for ever.
     let (host, entry) = input
         .resync_candidates()
-        .next()
+        .min_by_key(|(host, _)| set.destination() != Some(*host))
         .filter(|_| !set.view.outlives_quorum(input.host))?;
     start_resync(input, host, entry)
 }
