@@ -107,9 +107,8 @@ pub(super) async fn discard_if_due(
     let Some(write) = write else { return Ok(()) };
     deps.commit(write).await?;
     tracing::warn!(%vm, "a resync has no room beside the old data of this replica: discarding that data");
-    files.delete_disks().await?;
     *shared.discarded_at.lock() = Some(Instant::now());
-    files.remove_id().await
+    files.discard().await
 }
 
 /// The space that deleting a volume frees. A file with a second link stays, for an undo.

@@ -5,6 +5,7 @@
 //!   <pool>/.copy.<vm id>/id        in one of the pools: which copy of which host these files are
 //!   <pool>/.copy.<vm id>/keys.psk  the key of the current export
 //!   <pool>/.copy.<vm id>/switch    the tag of the resync whose files are replacing the volumes
+//!   <pool>/.copy.<vm id>/discard   what was `id`, while the volumes are being deleted to make room
 //! ```
 //! Must never: touch files that another host uses under the same path.
 
@@ -41,6 +42,7 @@ const ID_FILE: &str = "id";
 /// The ID for files that are not a complete replica of this host. No replica has it.
 pub(super) const FOREIGN_ID: ReplicaEpoch = ReplicaEpoch::from_raw(0);
 const SWITCH_FILE: &str = "switch";
+const DISCARD_FILE: &str = "discard";
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -108,6 +110,7 @@ impl ReplicaFiles {
     /// The ID of the replica whose files are present. `others` are the other hosts that have a replica.
     pub async fn read_id(&self, others: Vec<HostId>) -> Result<Option<ReplicaEpoch>, KeeperError> {
         self.run_blocking(move |files| {
+            files.finish_discard()?;
             let found = files.paths.iter().map(|path| path.try_exists());
             let found = found.collect::<io::Result<Vec<bool>>>()?;
             let identity = files.read_id_file()?;
@@ -131,7 +134,11 @@ impl ReplicaFiles {
     }
 
     fn read_id_file(&self) -> Result<Option<ReplicaIdFile>, KeeperError> {
-        let bytes = if_exists(pool_fs::read(self.meta_dir.join(ID_FILE)))?;
+        self.read_id_from(ID_FILE)
+    }
+
+    fn read_id_from(&self, name: &str) -> Result<Option<ReplicaIdFile>, KeeperError> {
+        let bytes = if_exists(pool_fs::read(self.meta_dir.join(name)))?;
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
@@ -197,6 +204,7 @@ impl ReplicaFiles {
     pub async fn write_id(&self, replica_id: ReplicaEpoch) -> Result<(), KeeperError> {
         self.run_blocking(move |files| {
             pool_fs::create_dir_all(&files.meta_dir, 0o777)?;
+            layers::remove_if_exists(&files.meta_dir.join(DISCARD_FILE))?;
             let host = files.deps.host;
             let identity = serde_json::to_vec(&ReplicaIdFile {
                 host,
@@ -333,14 +341,35 @@ impl ReplicaFiles {
 
     /// Deletes the volumes and their layers. The caller holds the VM's lock.
     pub async fn delete_disks(&self) -> Result<(), KeeperError> {
+        self.run_blocking(Self::remove_volumes).await
+    }
+
+    fn remove_volumes(&self) -> Result<(), KeeperError> {
+        for path in &self.paths {
+            layers::remove_if_exists(path)?;
+        }
+        self.paths.iter().try_for_each(|path| layers::remove_all(path))?;
+        self.sync_directories()
+    }
+
+    /// Deletes the disks of a replica whose data a commit has given up. After a crash, [`Self::read_id`] finishes that.
+    /// The caller holds the VM's lock.
+    pub async fn discard(&self) -> Result<(), KeeperError> {
         self.run_blocking(|files| {
-            for path in &files.paths {
-                layers::remove_if_exists(path)?;
-            }
-            files.paths.iter().try_for_each(|path| layers::remove_all(path))?;
-            files.sync_directories()
+            // Unlike a new file, a rename needs no free block.
+            layers::rename_durably(&files.meta_dir.join(ID_FILE), &files.meta_dir.join(DISCARD_FILE))?;
+            files.finish_discard()
         })
         .await
+    }
+
+    fn finish_discard(&self) -> Result<(), KeeperError> {
+        let discarded = self.read_id_from(DISCARD_FILE)?;
+        if discarded.is_some_and(|identity| identity.host == self.deps.host) && self.read_id_file()?.is_none() {
+            self.remove_volumes()?;
+            if_exists(pool_fs::remove_dir_all(&self.meta_dir))?;
+        }
+        Ok(())
     }
 
     /// Fails if a pool would be nearly full after its disks have grown by so many bytes.

@@ -450,6 +450,18 @@ mod slow {
     }
 
     #[test]
+    fn an_interrupted_discard_is_finished_and_moves_nothing_aside() {
+        with_a_witness(async |cluster, _| {
+            // These are the files of a server that has died after it had deleted the first disk.
+            let steps = "create --disk pool=default,size=8M,name=a --disk pool=default,size=8M,name=b
+                plasmavmc vm update db --replicas 2; protected
+                disks=($(volumes 2)); meta=$(ls -d ${POOLS[2]}/.copy.*); mv $meta/id $meta/discard; rm -f ${disks[0]}
+                plasmavmc vm start db; protected; soon identical; [[ $(ls ${POOLS[2]}) != *aside* ]]";
+            script(cluster, 0, steps).await
+        });
+    }
+
+    #[test]
     fn a_raw_disk_migrates_cold_and_gets_a_replica_once_it_is_converted() {
         with_a_witness(async |cluster, _| {
             let steps = "create --disk pool=default,size=8M,format=raw; io 1 'write -P 5 1M 1M' -f raw
