@@ -20,6 +20,8 @@ use crate::values::DISCARD_DECISION_KIND;
 
 /// A guest may overwrite more during each resync than fits beside it. The next attempt waits for a quieter time.
 const MIN_INTERVAL_MS: u64 = 600_000;
+/// How long users have to delete snapshots, if that may make room.
+const SNAPSHOT_WAIT_MS: u64 = 600_000;
 /// The disks must fit with this fraction of their size to spare, for qcow2 tables and new writes...
 const MARGIN_DIVISOR: u64 = 16;
 /// ...and with at least this much.
@@ -33,6 +35,8 @@ pub struct ResyncSpace {
     pub missing_bytes: u64,
     /// What deleting the replica's disks would free.
     pub held_bytes: u64,
+    /// The most that deleting the VM's snapshots could free.
+    pub snapshot_bytes: u64,
     /// What a resync from nothing would write.
     pub whole_bytes: u64,
 }
@@ -51,6 +55,18 @@ pub fn is_due(pools: &[ResyncSpace], discarded_ago_ms: Option<u64>) -> bool {
     pools.iter().any(is_full)
         && pools.iter().all(would_fit)
         && discarded_ago_ms.is_none_or(|ago_ms| ago_ms >= MIN_INTERVAL_MS)
+}
+
+/// Whether a discard that has been due for so long still waits, because deleting snapshots may make room instead.
+pub fn awaits_snapshot_deletion(pools: &[ResyncSpace], due_for_ms: u64) -> bool {
+    let would_fit = |pool: &ResyncSpace| {
+        let freed = FilesystemSpace {
+            free_bytes: pool.space.free_bytes.saturating_add(pool.snapshot_bytes),
+            ..pool.space
+        };
+        check_replica_space(freed, pool.missing_bytes).is_none()
+    };
+    due_for_ms < SNAPSHOT_WAIT_MS && pools.iter().all(would_fit)
 }
 
 /// The commit after which a host may delete the disks of its replica. `export` is that of the resync that has failed.
@@ -119,6 +135,7 @@ mod tests {
             },
             missing_bytes: missing_mb << 20,
             held_bytes: held_mb << 20,
+            snapshot_bytes: 0,
             whole_bytes: whole_mb << 20,
         }
     }
@@ -142,5 +159,22 @@ mod tests {
             assert_eq!(is_due(&pools, None), expected, "{pools:?}");
         }
         assert!(!is_due(&[crowded], Some(60_000)) && is_due(&[crowded], Some(MIN_INTERVAL_MS)));
+    }
+
+    #[test]
+    fn a_discard_waits_for_a_while_if_deleting_snapshots_may_make_room() {
+        for (snapshot_mb, due_for_ms, expected) in
+            [(200_u64, 10_000, true), (200, SNAPSHOT_WAIT_MS, false), (10, 0, false)]
+        {
+            let crowded = ResyncSpace {
+                snapshot_bytes: snapshot_mb << 20,
+                ..pool(500, 450, 500, 500)
+            };
+            assert_eq!(
+                awaits_snapshot_deletion(&[crowded], due_for_ms),
+                expected,
+                "{crowded:?}"
+            );
+        }
     }
 }

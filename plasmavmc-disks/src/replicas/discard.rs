@@ -77,6 +77,7 @@ pub(super) async fn discard_if_due(
         return Ok(());
     }
     let (paths, spaces) = (VmPaths(files.placed.clone()), deps.disks.pool_spaces().await);
+    let has_snapshots = deps.cache.read(|view| !restore_points(view, vm).snapshots.is_empty());
     let mut pools = BTreeMap::new();
     for disk in &files.spec.disks {
         let Some(volume) = disk.own_volume() else { continue };
@@ -84,21 +85,33 @@ pub(super) async fn discard_if_due(
         let (Some(space), Some(whole_bytes)) = (spaces.get(&volume.pool), request.whole_bytes.get(name)) else {
             return Ok(());
         };
-        let held_bytes = paths.run_io(disk, unshared_bytes).await?;
+        let sizes = paths.run_io(disk, unshared_sizes).await?;
+        let held_bytes: u64 = sizes.iter().sum();
         let pool = pools.entry(volume.pool).or_insert(ResyncSpace {
             space: *space,
             missing_bytes: 0,
             held_bytes: 0,
+            snapshot_bytes: 0,
             whole_bytes: 0,
         });
         let missing_bytes = missing.get(name).copied().unwrap_or_default();
         pool.missing_bytes = pool.missing_bytes.saturating_add(missing_bytes);
         pool.held_bytes = pool.held_bytes.saturating_add(held_bytes);
+        if has_snapshots {
+            // Merged layers are at least as large as the largest of them.
+            let spare_bytes = held_bytes - sizes.iter().copied().max().unwrap_or_default();
+            pool.snapshot_bytes = pool.snapshot_bytes.saturating_add(spare_bytes);
+        }
         pool.whole_bytes = pool.whole_bytes.saturating_add(*whole_bytes);
     }
     let discarded_at = *shared.discarded_at.lock();
     let ago_ms = discarded_at.map(|at| at.elapsed().as_millis() as u64);
-    if !discard::is_due(&Vec::from_iter(pools.into_values()), ago_ms) {
+    let pools = Vec::from_iter(pools.into_values());
+    if !discard::is_due(&pools, ago_ms) {
+        return Ok(());
+    }
+    let due_since = *shared.discard_due_since.lock().get_or_insert_with(Instant::now);
+    if discard::awaits_snapshot_deletion(&pools, due_since.elapsed().as_millis() as u64) {
         return Ok(());
     }
     let write = deps
@@ -111,18 +124,18 @@ pub(super) async fn discard_if_due(
     files.discard().await
 }
 
-/// The space that deleting a volume frees. A file with a second link stays, for an undo.
-fn unshared_bytes(volume: &Path) -> io::Result<u64> {
+/// The bytes that deleting each file of a volume frees. A file with a second link stays, for an undo.
+fn unshared_sizes(volume: &Path) -> io::Result<Vec<u64>> {
     let mut files = vec![volume.to_owned()];
     for kind in [FileKind::Layer, FileKind::Part, FileKind::Sync] {
         files.extend(layers::list_sibling_files(volume, kind)?);
     }
-    let mut bytes = 0;
+    let mut sizes = Vec::new();
     for file in files {
         let found = file.symlink_metadata()?;
         if found.nlink() == 1 {
-            bytes += found.blocks() * 512;
+            sizes.push(found.blocks() * 512);
         }
     }
-    Ok(bytes)
+    Ok(sizes)
 }

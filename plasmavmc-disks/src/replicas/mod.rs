@@ -187,6 +187,8 @@ struct KeeperShared {
     presence: Mutex<QemuPresence>,
     /// When this host last discarded the data of its replica for lack of space.
     discarded_at: Mutex<Option<tokio::time::Instant>>,
+    /// Since when the resyncs to this host have lacked the space that a discard would make.
+    discard_due_since: Mutex<Option<tokio::time::Instant>>,
     /// The host that has last said that the disk of its replica hangs, and the number of its export.
     stalled_export: watch::Sender<Option<(HostId, u64)>>,
     /// Why the keeper is stuck, for users.

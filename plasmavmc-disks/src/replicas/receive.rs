@@ -36,8 +36,8 @@ use crate::layers::checksums::SealedLayers;
 use crate::layers::peer::{invalid_message, parse_id};
 use crate::layers::{DiskManager, DisksError, VmPaths, discard_part_on_error, layered_disks, new_seal_id, seal_chain};
 
-const NO_SPACE_REMEDY: &str =
-    ". Free some space there. The replica's old data is discarded automatically if that is safe and enough";
+const NO_SPACE_REMEDY: &str = ". Free some space there. The replica's old data is discarded automatically if that is safe and \
+     enough: at once, or after 10 minutes if deleting snapshots of the VM may make room";
 /// A crash loses what has arrived in this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -127,6 +127,9 @@ impl LayerReceiver {
         }
         // A full pool causes errors of many kinds. After an export, the next attempt fails before it gets that far.
         let may_discard = !self.is_exported && !matches!(outcome, Err(KeeperError::Peer(_)));
+        if !may_discard {
+            *shared.discard_due_since.lock() = None;
+        }
         if let Err(error) = outcome {
             let is_full = matches!(error, KeeperError::Disks(DisksError::NoSpace(..)));
             let message = error_chain(&error) + if is_full { NO_SPACE_REMEDY } else { "" };
