@@ -55,6 +55,8 @@ pub enum LayerError {
     Io(#[from] io::Error),
     #[error("the files of disk {0} are not those that its QEMU has opened: restart or migrate the VM once")]
     ChainMismatch(ShortName),
+    #[error("disk {0} is not plugged into the running VM, whose status says why: restart the VM, or remove the disk")]
+    NotPluggedIn(ShortName),
     #[error("disk {0} has too many layers: try again after deleted snapshots have been merged")]
     TooManyLayers(ShortName),
     #[error("failed to merge two layers of disk {disk}: {problem}")]

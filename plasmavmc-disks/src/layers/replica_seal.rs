@@ -133,7 +133,12 @@ impl DiskManager {
         let qemu_img = &self.context.qemu_img;
         let mut chains = Vec::new();
         for disk in layered_disks(&spec) {
-            if request.empty_disks.contains(&disk.name.to_string()) && !paths.is_empty(disk).await? {
+            let is_empty = request.empty_disks.contains(&disk.name.to_string());
+            // A running VM lists only the disks that are not plugged in, and does not seal them.
+            if is_empty && !is_clean {
+                continue;
+            }
+            if is_empty && !paths.is_empty(disk).await? {
                 let why = format!("disk {} is new, but the replica has an older file of it", disk.name);
                 return Err(DisksError::Peer(why));
             }

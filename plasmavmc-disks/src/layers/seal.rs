@@ -74,6 +74,8 @@ struct Sealer<'a> {
     spec: &'a VmSpec,
     paths: &'a VmPaths,
     sealed: &'a [Disk],
+    /// The names of the empty disks that are left out.
+    unplugged: &'a [String],
     consistency: Consistency,
     replicas: Option<PreparedReplicas>,
     running: Option<RunningDisks>,
@@ -144,6 +146,11 @@ impl DiskManager {
         })?;
         made.retain(|disk| disk.format == DiskFormat::Qcow2);
         let paths = self.vm_paths(vm, &spec).await?;
+        let mut unplugged = Vec::new();
+        if !seal.is_off && purpose.includes_replicas() {
+            unplugged = self.unplugged_empty_disks(vm, &paths, &made).await?;
+            made.retain(|disk| !unplugged.contains(&disk.name.to_string()));
+        }
         let at_ms = wall_ms();
         let sealer = Sealer {
             disks: self,
@@ -151,6 +158,7 @@ impl DiskManager {
             spec: &spec,
             paths: &paths,
             sealed: &made,
+            unplugged: &unplugged,
             consistency: if seal.is_off {
                 Consistency::Off
             } else {
@@ -178,6 +186,21 @@ impl DiskManager {
             vm,
             paths,
         })
+    }
+
+    /// The names of the disks that were created, but that QEMU does not have, and that hold no data. A seal leaves them
+    /// out, like those that are not created yet, unless it would have no disk at all.
+    async fn unplugged_empty_disks(&self, vm: VmId, paths: &VmPaths, made: &[Disk]) -> Result<Vec<String>, DisksError> {
+        let Some(machine) = self.machine(vm) else {
+            return Ok(Vec::new());
+        };
+        let running = machine.state().borrow().spec.clone();
+        let is_unplugged = |disk: &&Disk| running.disks.iter().all(|open| open.name != disk.name);
+        let unplugged = Vec::from_iter(made.iter().filter(is_unplugged));
+        if unplugged.len() == made.len() {
+            return Ok(Vec::new());
+        }
+        paths.empty_disks(unplugged).await
     }
 
     /// The machine of a VM, if it is the one that the cluster knows, and its guest has begun and not ended.
@@ -282,7 +305,8 @@ impl Sealer<'_> {
             (SealStep::PrepareReplicas, _) => {
                 // The disks of a running VM were compared when QEMU opened them.
                 let unused = self.sealed.iter().filter(|_| seal.is_off).collect();
-                let empty_disks = self.paths.empty_disks(unused).await?;
+                let mut empty_disks = self.paths.empty_disks(unused).await?;
+                empty_disks.extend_from_slice(self.unplugged);
                 let prepared = disks.prepare_replicas(vm, seal.id, seal.replicas(), &empty_disks).await;
                 Ok(prepared.map(|prepared| self.replicas = Some(prepared)))
             }
@@ -358,7 +382,7 @@ pub(crate) fn open_chains<'a>(
     let state = machine.state().borrow().clone();
     let chain = |desired: &Disk| {
         let disk = own_disks(&state.spec).find(|disk| disk.name == desired.name && disk.location == desired.location);
-        let disk = disk.ok_or_else(|| LayerError::ChainMismatch(desired.name.clone()))?;
+        let disk = disk.ok_or_else(|| LayerError::NotPluggedIn(desired.name.clone()))?;
         Ok(LayerChain {
             qmp: qmp.clone(),
             disk: disk.clone().with_default_aio(state.default_aio),

@@ -597,6 +597,27 @@ mod slow {
     }
 
     #[test]
+    fn a_disk_that_could_not_be_plugged_in_is_left_out_of_snapshots_and_backups() {
+        with_a_witness(async |cluster, client| {
+            let request = CreateVmRequest {
+                replicas: 2,
+                ..with_disk("db", "default")?
+            };
+            let vm = client.create_running(request).await?;
+            // A running VM has ports for four more disks.
+            let steps = "protected; put db one; plasmavmc backup target add nas $LAB/nas
+                for name in a b c d; do plasmavmc vm update db --disk name=$name,size=8M,pool=default; done
+                plasmavmc vm update db --disk name=late,size=8M,pool=default || true
+                soon says 'adding disk late failed' plasmavmc vm get db
+                says 'disk late is not included' plasmavmc vm snapshot create db one
+                says 'disk late is not included' plasmavmc backup create db
+                says '^replicas +protected' plasmavmc vm get db
+                put db two; plasmavmc vm snapshot revert db one; has db one; protected";
+            script(cluster, cluster.host_index(&vm.host)?, steps).await
+        });
+    }
+
+    #[test]
     fn a_trim_of_a_scsi_disk_gives_space_back_on_all_hosts() {
         with_a_witness(async |cluster, client| {
             let mut request = with_disk("db", "default")?;
