@@ -9,6 +9,10 @@ use super::input::{FailedDeviceChange, MachinePhase, ObservedMachine};
 use crate::vms::conditions::RESTART_REQUIRED_PREFIX;
 use crate::vms::devices::{DeviceChange, SpecDiff};
 
+/// A replica joins all disks that QEMU writes to at once, and its host no longer has the removed one.
+const NO_RESYNC_WARNING: &str =
+    "While the guest keeps this disk, a replica that falls out of sync cannot resync: restart the VM soon";
+
 /// The next change.
 pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = placed.live_machine()?;
@@ -80,7 +84,12 @@ pub(super) fn retried_changes_message(placed: &PlacedVm<'_>, machine: &ObservedM
 pub(super) fn unplug_failure_message(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<String> {
     let now = spec_diff(placed, machine)?.live;
     let left = failed_changes(placed).filter(|failed| now.contains(&failed.change) && failed.change.is_removal());
-    let left: Vec<&str> = left.map(|failed| failed.reason.as_str()).collect();
+    let is_replicated = placed.record.value.spec().is_replicated();
+    let describe = |failed: &FailedDeviceChange| match failed.change {
+        DeviceChange::RemoveDisk(_) if is_replicated => format!("{}. {NO_RESYNC_WARNING}", failed.reason),
+        _ => failed.reason.clone(),
+    };
+    let left: Vec<String> = left.map(describe).collect();
     (!left.is_empty()).then(|| left.join("; "))
 }
 

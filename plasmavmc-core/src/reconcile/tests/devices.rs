@@ -167,3 +167,21 @@ fn a_disk_that_the_guest_keeps_is_told_apart_from_what_waits_for_the_next_start(
     assert_eq!(left.as_deref(), Some("the guest did not release disk data"));
     assert_eq!(generation(&told), 3);
 }
+
+#[test]
+fn a_replicated_vm_is_warned_that_a_disk_which_its_guest_keeps_holds_up_resyncs() {
+    let with_data = has_it(wants(running(), |fields| {
+        fields.disks = vec![disk("root"), disk("data")];
+        fields.replicas = 2;
+    }));
+    let kept = wants(with_data, |fields| fields.disks.truncate(1)).local(|local| {
+        let unchanged = FailedDeviceChange {
+            change: DeviceChange::RemoveDisk(name("data")),
+            reason: "the guest did not release disk data".to_owned(),
+            is_retried: false,
+        };
+        local.failed_changes = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
+    });
+    let left = condition_named(&kept.written("report running"), DEVICE_NOT_REMOVED).unwrap();
+    assert!(left.contains("cannot resync"), "{left}");
+}
