@@ -33,6 +33,9 @@ pub const VXLAN_OVERHEAD_IPV6: u32 = 70;
 /// All hosts must use the same MTU, because a VM may move to any of them. So jumbo frames are not used: one host
 /// without them would drop the large packets of all others.
 const MAX_UNDERLAY_MTU: u32 = 1500;
+/// The first and the last source port of tunnels. Only root and the kernel can send from them, so they tell a tunnel from
+/// the other programs of a host. If the kernel's NAT has to change such a port, it picks one of the same range.
+pub const TUNNEL_SOURCE_PORTS: (u16, u16) = (600, 1023);
 /// Routes with a shorter prefix count as default routes: VPNs split the default route into halves or quarters.
 const MIN_ROUTE_PREFIX: u8 = 8;
 /// An entry with this address says where a tunnel sends frames for addresses that it has not learned yet.
@@ -328,7 +331,8 @@ fn tunnel_commands(network: &PrivateNetwork, local: IpAddr, exists: bool) -> Str
         // Without `dev` the tunnel has an MTU of 1500: guests that ignore their network's MTU then get an error reply
         // instead of a silent drop.
         commands += &format!("link add name {tunnel} type vxlan id {number} local {local} ");
-        commands += "dstport 4789 learning ttl 64\n";
+        let (first, last) = TUNNEL_SOURCE_PORTS;
+        commands += &format!("srcport {first} {last} dstport 4789 learning ttl 64\n");
     }
     // The bridge answers ARP requests for addresses that it knows, so they do not go to all hosts.
     commands
@@ -376,7 +380,7 @@ link add name pn7 address 02:00:00:00:00:07 type bridge stp_state 0 forward_dela
 link set dev pn7 mtu 1450
 address replace 10.90.7.1/24 dev pn7
 link set dev pn7 up
-link add name px7 type vxlan id 7 local 10.77.0.1 dstport 4789 learning ttl 64
+link add name px7 type vxlan id 7 local 10.77.0.1 srcport 600 1023 dstport 4789 learning ttl 64
 link set dev px7 master pn7
 link set dev px7 type bridge_slave neigh_suppress on
 link set dev px7 up

@@ -18,7 +18,7 @@ use plasmavmc_sandbox::VM_UIDS;
 
 use crate::frames::bridge_chains;
 use crate::limits::limit_chains;
-use crate::links::{gateway_mac, trunk_link_name, tunnel_name};
+use crate::links::{TUNNEL_SOURCE_PORTS, gateway_mac, trunk_link_name, tunnel_name};
 use crate::routing::Routing;
 use crate::{DesiredNetworks, GuestNic, PrivateNet, transparent, wireguard};
 
@@ -107,6 +107,9 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
         // the VNI, 96 bits after the start of the UDP header.
         input +=
             &format!("        udp dport 4789 @th,96,24 {{ {numbers} }} {ip} saddr != {{ {hosts} }} counter drop\n");
+        // Every program on another host has that host's address, also a QEMU.
+        let (low, high) = TUNNEL_SOURCE_PORTS;
+        input += &format!("        udp dport 4789 @th,96,24 {{ {numbers} }} udp sport != {low}-{high} counter drop\n");
         input += &encrypted_input_rule(desired);
         // After NAT, a guest's packets have the address of this host, which the other hosts trust.
         forward += &format!("        udp dport 4789 {ip} daddr {{ {hosts} }} counter drop\n");
@@ -384,6 +387,7 @@ mod tests {
     chain input {
         type filter hook input priority filter; policy accept;
         udp dport 4789 @th,96,24 { 7, 8 } ip saddr != { 10.77.0.2, 10.77.0.3 } counter drop
+        udp dport 4789 @th,96,24 { 7, 8 } udp sport != 600-1023 counter drop
         iifname "pn7" ct state new tcp dport != 53 counter drop
         iifname "pn7" ct state new udp dport != { 53, 67 } counter drop
         iifname "pn8" ct state new tcp dport != 53 counter drop

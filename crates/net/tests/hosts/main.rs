@@ -248,13 +248,19 @@ fn only_hosts_of_the_cluster_send_into_a_tunnel() {
     let db = NamespaceVm::new("db", 1, Some(7), 11);
     lab.start(&[&web, &db]);
     // The tunnel learns the sender of every frame that it accepts. The guest's packet has the address of its host.
-    let senders = [(&lab.stranger, 0x51), (&db.space, 0x52), (&lab.servers[1].space, 0x53)];
-    for (sender, last) in senders {
+    // A program without root cannot have a port below 1024.
+    let senders = [
+        (&lab.stranger, 700, 0x51),
+        (&db.space, 700, 0x52),
+        (&lab.servers[1].space, 1024, 0x54),
+        (&lab.servers[1].space, 700, 0x53),
+    ];
+    for (sender, port, last) in senders {
         let mut packet = vec![8, 0, 0, 0, 0, 0, 7, 0];
         packet.extend([0xff; 6]);
         packet.extend([0x52, 0x54, 0, 0, 0, last, 0x88, 0xb5]);
         packet.resize(100, 0);
-        let socket = sender.socket(Ipv4Addr::UNSPECIFIED, 0);
+        let socket = sender.socket(Ipv4Addr::UNSPECIFIED, port);
         socket.send_to(&packet, (lab.servers[0].address, 4789)).unwrap();
     }
     let learned = || lab.servers[0].space.run("bridge", &["fdb", "show", "dev", "px7"]);
@@ -262,7 +268,7 @@ fn only_hosts_of_the_cluster_send_into_a_tunnel() {
     while !learned().contains("52:54:00:00:00:53") {
         assert!(Instant::now() < deadline, "{}", learned());
     }
-    for stranger in ["52:54:00:00:00:51", "52:54:00:00:00:52"] {
+    for stranger in ["52:54:00:00:00:51", "52:54:00:00:00:52", "52:54:00:00:00:54"] {
         assert!(!learned().contains(stranger), "{}", learned());
     }
 }
