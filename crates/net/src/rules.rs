@@ -8,13 +8,14 @@
 //!
 //! Must never happen: a guest spoofs the address of another; a connection is opened into a private network from
 //! outside; a host routes between a VLAN and other networks, or between its own networks; a guest impersonates its host
-//! at a file server; a QEMU sends into a private network other than through its cards.
+//! at a file server; a QEMU sends into a private network other than through its cards; another confined program sends
+//! into one that it does not serve.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use plasmavmc_sandbox::VM_UIDS;
+use plasmavmc_sandbox::{CONFINED_IDS, name_server_id};
 
 use crate::frames::bridge_chains;
 use crate::limits::limit_chains;
@@ -88,7 +89,7 @@ pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, rout
     if !desired.private_networks.is_empty() || !desired.guests.is_empty() {
         rules += &bridge_table(desired);
     }
-    rules += &qemu_output_rules(desired, leftovers);
+    rules += &confined_output_rules(desired, leftovers);
     rules + &segment_size_rules(desired, mtu)
 }
 
@@ -233,10 +234,16 @@ fn tap_input_rules(guests: &[GuestNic]) -> String {
 /// The sockets of a QEMU are in the network of its host, and a guest with a user-mode card uses them. Any user may bind
 /// a socket to a port of a bridge, or send packets for a tunnel. The frames of cards do not match, because the server
 /// opens the taps.
-fn qemu_output_rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>) -> String {
+///
+/// The same holds for the other confined programs, except that a name server answers in its own network. The rules match
+/// the group, because dnsmasq opens its sockets while its user is still root.
+fn confined_output_rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>) -> String {
     let mut links = leftovers.clone();
+    let mut name_servers = String::new();
     for PrivateNet { network, .. } in &desired.private_networks {
         links.extend([network.bridge().to_string(), tunnel_name(network)]);
+        let (bridge, group) = (network.bridge(), name_server_id(network.number));
+        name_servers += &format!("        oifname \"{bridge}\" meta skgid {group} accept\n");
     }
     if links.is_empty() {
         return String::new();
@@ -244,13 +251,13 @@ fn qemu_output_rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>) ->
     let members = desired.guests.iter().filter(|guest| guest.is_private);
     links.extend(members.map(|guest| guest.tap.clone()));
     let links = comma_separated(links.iter().map(|link| format!("\"{link}\"")));
-    let from_qemu = format!("meta skuid {}-{}", VM_UIDS.start, VM_UIDS.end - 1);
+    let confined = format!("meta skgid {}-{}", CONFINED_IDS.start, CONFINED_IDS.end - 1);
     format!(
         "table inet plasmavmc {{
-    chain output_from_qemu {{
+    chain output_from_confined {{
         type filter hook output priority filter; policy accept;
-        oifname {{ {links} }} {from_qemu} counter drop
-        udp dport 4789 {from_qemu} counter drop
+{name_servers}        oifname {{ {links} }} {confined} counter drop
+        udp dport 4789 {confined} counter drop
     }}
 }}
 "
@@ -439,11 +446,13 @@ mod tests {
 }
 "#;
 
-    const FROM_QEMU: &str = r#"table inet plasmavmc {
-    chain output_from_qemu {
+    const FROM_CONFINED: &str = r#"table inet plasmavmc {
+    chain output_from_confined {
         type filter hook output priority filter; policy accept;
-        oifname { "pn7", "pn8", "pv1", "px7", "px8" } meta skuid 1879113744-2147352575 counter drop
-        udp dport 4789 meta skuid 1879113744-2147352575 counter drop
+        oifname "pn7" meta skgid 1879048215 accept
+        oifname "pn8" meta skgid 1879048216 accept
+        oifname { "pn7", "pn8", "pv1", "px7", "px8" } meta skgid 1879048192-2147352575 counter drop
+        udp dport 4789 meta skgid 1879048192-2147352575 counter drop
     }
 }
 "#;
@@ -461,7 +470,7 @@ mod tests {
             ANTI_SPOOFING,
             &frames,
             TO_HOSTS,
-            FROM_QEMU,
+            FROM_CONFINED,
             &segments,
         ]
         .concat();

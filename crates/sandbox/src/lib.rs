@@ -28,7 +28,7 @@ use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
 pub use sys::{ChildSetup, landlock_abi};
-pub use users::{IMAGES_GID, User, VM_UIDS, can_switch_users, vm_of_file};
+pub use users::{CONFINED_IDS, IMAGES_GID, User, VM_UIDS, can_switch_users, name_server_id, vm_of_file};
 
 /// How many threads and processes a user of ours may have. QEMU has one for each vCPU, and up to 64 for each pool of
 /// I/O threads.

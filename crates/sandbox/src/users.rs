@@ -22,6 +22,8 @@ const UNUSED_ID: u32 = FIRST_NETWORK_ID - 1;
 const FIRST_VM_ID: u32 = FIRST_NETWORK_ID + 0x1_0000;
 /// The users of all QEMUs, and of the tools of their VMs.
 pub const VM_UIDS: Range<u32> = FIRST_VM_ID..END_ID;
+/// The users of all confined programs. Each has the group with the same number.
+pub const CONFINED_IDS: Range<u32> = FIRST_ID..END_ID;
 /// The group that may read the images in pools.
 pub const IMAGES_GID: u32 = FIRST_ID;
 
@@ -42,6 +44,11 @@ pub fn can_switch_users() -> bool {
             && std::fs::read_to_string("/proc/self/uid_map").map_or(true, maps_all)
     });
     *ANSWER
+}
+
+/// The user and the group of [`User::for_network`].
+pub fn name_server_id(network: u16) -> u32 {
+    FIRST_NETWORK_ID + u32::from(network)
 }
 
 /// The VM that a file of a pool is named after.
@@ -89,7 +96,7 @@ impl User {
 
     /// For the DNS and DHCP server of the private network with this number.
     pub fn for_network(number: u16) -> Option<Self> {
-        Self::with_id(FIRST_NETWORK_ID + u32::from(number))
+        Self::with_id(name_server_id(number))
     }
 
     /// Runs a check with the file permissions of this user. Only a trial shows what a network file system permits.

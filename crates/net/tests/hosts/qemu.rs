@@ -1,4 +1,4 @@
-//! What the user of a QEMU reaches with sockets in the network of its host.
+//! What QEMU and other confined programs reach with sockets in the network of their host.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -10,7 +10,7 @@ use plasmavmc_sandbox::{User, VM_UIDS};
 use crate::lab::{NamespaceVm, NetworkLab, STRANGER, VAULT};
 
 #[test]
-fn the_user_of_a_qemu_sends_into_no_private_network() {
+fn confined_programs_send_into_no_private_network_that_they_do_not_serve() {
     let mut lab = NetworkLab::new(2);
     let web = NamespaceVm::new("web", 0, Some(7), 10);
     let hidden = NamespaceVm::new("hidden", 0, Some(VAULT), 13);
@@ -36,11 +36,12 @@ fn the_user_of_a_qemu_sends_into_no_private_network() {
         ("eth0", STRANGER, 9, true),
     ];
     for (link, target, port, expected) in table {
-        for uid in [VM_UIDS.start, VM_UIDS.end - 1] {
+        for uid in [VM_UIDS.start, VM_UIDS.end - 1, User::for_backups().unwrap().uid] {
             assert_eq!(sends(uid, link, target, port), expected, "{uid} to {target} at {link}");
         }
-        for uid in [0, User::for_network(VAULT).unwrap().uid] {
-            assert!(sends(uid, link, target, port), "{uid} to {target} at {link}");
-        }
+        assert!(sends(0, link, target, port), "root to {target} at {link}");
+        let name_server = User::for_network(VAULT).unwrap().uid;
+        let is_sent = sends(name_server, link, target, port);
+        assert_eq!(is_sent, expected || link == "pn9", "dnsmasq to {target} at {link}");
     }
 }
