@@ -71,7 +71,8 @@ async fn add(context: &Context, args: AddPool) -> Result<(), Failure> {
     if pool.ceph.is_some() {
         context.print_note(
             "warning: all VMs in this pool share its key, so a guest that breaks out of QEMU can read and write all \
-             disks there. Give guests that must stay apart their own Ceph pools and users",
+             disks there. It also reaches the network of its host. Give guests that must stay apart their own Ceph \
+             pools and users",
         );
     }
     print_problems(context, &pool);

@@ -98,7 +98,8 @@ impl HostNetwork {
         // This file exists as long as something of ours may be on the host. Without it, a host whose VMs need nothing
         // needs no rights and no programs.
         let file = self.state_dir.join("rules.nft");
-        let is_needed = !desired.private_networks.is_empty() || !desired.guests.is_empty();
+        let has_cards = !desired.private_networks.is_empty() || !desired.guests.is_empty();
+        let is_needed = has_cards || !desired.offline_qemus.uids.is_empty();
         if !is_needed && !file.exists() {
             return Ok(NetworkReport::default());
         }

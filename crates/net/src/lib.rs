@@ -67,6 +67,15 @@ pub struct DesiredNetworks {
     pub public_keys: BTreeMap<IpAddr, String>,
     /// WireGuard could not be set up, so encrypted networks get no tunnel. Set by [`HostNetwork::apply`].
     pub lacks_wireguard: bool,
+    pub offline_qemus: OfflineQemus,
+}
+
+/// The QEMUs that need this host's network for nothing but their replicas. Their cards do not use it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OfflineQemus {
+    pub uids: BTreeSet<u32>,
+    /// The first and the last TCP port of each range in which a host has its replicas.
+    pub replica_ports: BTreeSet<(u16, u16)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use crate::frames::bridge_chains;
 use crate::limits::limit_chains;
 use crate::links::{TUNNEL_SOURCE_PORTS, gateway_mac, trunk_link_name, tunnel_name};
 use crate::routing::Routing;
-use crate::{DesiredNetworks, GuestNic, PrivateNet, transparent, wireguard};
+use crate::{DesiredNetworks, GuestNic, OfflineQemus, PrivateNet, transparent, wireguard};
 
 /// Declares each table first, because only a table that exists can be deleted.
 const DELETE_TABLES: &str = "\
@@ -90,6 +90,7 @@ pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, rout
         rules += &bridge_table(desired);
     }
     rules += &confined_output_rules(desired, leftovers);
+    rules += &offline_qemu_rules(&desired.offline_qemus);
     rules + &segment_size_rules(desired, mtu)
 }
 
@@ -258,6 +259,30 @@ fn confined_output_rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>
         type filter hook output priority filter; policy accept;
 {name_servers}        oifname {{ {links} }} {confined} counter drop
         udp dport 4789 {confined} counter drop
+    }}
+}}
+"
+    )
+}
+
+/// A guest that has taken over its QEMU must not reach the services of its host, nor the machines that trust the host.
+/// TCP connections that exist are never cut, because writes to a disk may depend on them.
+fn offline_qemu_rules(qemus: &OfflineQemus) -> String {
+    if qemus.uids.is_empty() {
+        return String::new();
+    }
+    let uids = comma_separated(&qemus.uids);
+    let accept = |(first, last): &(u16, u16)| format!("        tcp dport >= {first} tcp dport <= {last} accept\n");
+    let replicas: String = qemus.replica_ports.iter().map(accept).collect();
+    format!(
+        "table inet plasmavmc {{
+    chain from_offline_qemu {{
+        tcp flags & syn == 0 accept
+{replicas}        counter drop
+    }}
+    chain output_from_offline_qemus {{
+        type filter hook output priority filter; policy accept;
+        meta skuid {{ {uids} }} goto from_offline_qemu
     }}
 }}
 "

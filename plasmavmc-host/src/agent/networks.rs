@@ -19,11 +19,14 @@ use std::time::Duration;
 
 use plasmavmc_core::backups::rehearsal::guest_name;
 use plasmavmc_core::networks::exposed;
+use plasmavmc_core::stored::RemoteStorage;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::machine::SeedDisk;
 use plasmavmc_kvm::tap::tap_name;
 use plasmavmc_net::seed::{Seed, SeedNic, smbios_serial};
-use plasmavmc_net::{DesiredNetworks, GuestNic, HostNetwork, NetworkReport, PrivateNet, VlanNet, uplink};
+use plasmavmc_net::{DesiredNetworks, GuestNic, HostNetwork, NetworkReport, OfflineQemus, PrivateNet, VlanNet, uplink};
+use plasmavmc_sandbox::User;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, peers, task};
 use plasmavmc_types::{
@@ -393,6 +396,11 @@ impl NetworkReconciler {
         if !desired_local.vlans.is_empty() {
             desired_local.uplink = uplink();
         }
+        // A server that was started by hand may share its machine with an installed one. It leaves the rules of that one
+        // alone, unless it has cards to guard.
+        if !desired_local.guests.is_empty() || cgroups::root().is_ok() {
+            desired_local.offline_qemus = self.cache.read(|view| offline_qemus(view, self.host, &running));
+        }
         // Only tunnels need the addresses of hosts.
         if desired_local.private_networks.is_empty() {
             return desired_local;
@@ -403,6 +411,7 @@ impl NetworkReconciler {
         }
         DesiredNetworks {
             uplink: desired_local.uplink,
+            offline_qemus: desired_local.offline_qemus,
             ..self
                 .cache
                 .read(|view| desired_state(view, self.host, &running, &addresses))
@@ -477,6 +486,33 @@ fn desired_state(
         vlans: vlans.into_values().collect(),
         uplink: None,
         guests: with_unique_taps(guests),
+        offline_qemus: OfflineQemus::default(),
+    }
+}
+
+/// The QEMUs of this host that have neither a user-mode card nor a disk on Ceph, and are not about to get one.
+fn offline_qemus(view: &ClusterView, me: HostId, running: &RunningSpecs) -> OfflineQemus {
+    let needs_network = |spec: &VmSpec| {
+        let mut storage = spec.pools().into_iter().map(|pool| view.remote_storage(pool));
+        storage.any(|it| matches!(it, Some(RemoteStorage::Ceph(_))))
+            || spec.nics.iter().any(|nic| nic.network == NicNetwork::User)
+    };
+    let is_offline = |id: &VmId| {
+        !view.vm_record(*id).is_some_and(|record| needs_network(record.spec()))
+            && !running.get(id).is_some_and(|spec| needs_network(spec))
+    };
+    let placed = view.vms.iter().filter(|(_, vm)| vm.involves_host(me));
+    let vms = placed.map(|(id, _)| *id).chain(running.keys().copied());
+    let users = vms.filter(is_offline).filter_map(User::for_qemu);
+    let uids: BTreeSet<u32> = users.map(|user| user.uid).collect();
+    if uids.is_empty() {
+        return OfflineQemus::default();
+    }
+    let reports = view.hosts.keys().filter_map(|host| view.port_report(*host));
+    let ranges = reports.map(|report| (*report.replica_ports.start(), *report.replica_ports.end()));
+    OfflineQemus {
+        uids,
+        replica_ports: ranges.collect(),
     }
 }
 

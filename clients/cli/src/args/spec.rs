@@ -56,7 +56,8 @@ network private; appliances such as haos have their own. With --image, log in wi
 --nic options (comma-separated):
   network=NETWORK         a cluster network (if private, optionally with address=10.90.1.20), or
   bridge=BRIDGE           a bridge on the host, or
-  user                    QEMU user-mode networking; no inbound connections
+  user                    QEMU user-mode networking; no inbound connections, but the
+                          guest reaches all that its host does, also localhost
   bandwidth=SIZE          maximum bytes per second in each direction: 10M is 10 MiB/s
   ip=192.168.1.2/24       a fixed address outside of private networks, set by cloud-init;
                           gateway=192.168.1.1 dns=192.168.1.1+9.9.9.9

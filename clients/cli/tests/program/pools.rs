@@ -29,5 +29,6 @@ async fn adding_a_ceph_pool_warns_that_its_vms_share_the_key() {
         assert!(output.status.success(), "{output:?}");
         let notes = String::from_utf8_lossy(&output.stderr);
         assert_eq!(notes.contains("share its key"), warns, "{notes}");
+        assert_eq!(notes.contains("network of its host"), warns, "{notes}");
     }
 }

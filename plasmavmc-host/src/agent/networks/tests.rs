@@ -93,6 +93,28 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
 }
 
 #[test]
+fn a_qemu_is_offline_unless_it_has_or_gets_a_user_mode_card() {
+    let user_mode = Nic::new(short_name("net0"), MacAddress::new([2; 6]).unwrap(), NicNetwork::User);
+    let spec = |nics: Vec<Nic>| Arc::new(vm_record(1).spec().edit(|fields| fields.nics = nics).unwrap());
+    let mut view = ClusterView::default();
+    for (vm, host) in [(1, 1), (2, 1), (3, 1), (4, 2), (5, 2)] {
+        place(&mut view, vm, host, card("lan", None));
+    }
+    let gets_card = spec(vec![user_mode.clone()]).as_ref().clone();
+    let record = VmRecord::create(vm_id(2), vm_record(2).number(), gets_card).unwrap();
+    view.put(record.into(), 2);
+    // The last one has been placed elsewhere, but its QEMU has not ended yet.
+    let running = RunningSpecs::from([
+        (vm_id(2), spec(Vec::new())),
+        (vm_id(3), spec(vec![user_mode])),
+        (vm_id(5), spec(Vec::new())),
+    ]);
+    let users = [1, 5].into_iter().map(vm_id).filter_map(User::for_qemu);
+    let expected: BTreeSet<u32> = users.map(|user| user.uid).collect();
+    assert_eq!(offline_qemus(&view, host_id(1), &running).uids, expected);
+}
+
+#[test]
 fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() {
     let blue = PrivateNetwork::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
     let address = Ipv4Addr::new(10, 90, 3, 10);
