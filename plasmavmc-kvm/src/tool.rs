@@ -3,7 +3,7 @@
 //! Unlike QEMU, they cannot take their files as descriptors. So the files of a VM, which have its id in their names, get
 //! the group of that VM's tools, and images get a group that all tools have. Owners do not change, and other files do not
 //! change at all. A tool that still could not open its files, as on NFS with root squash, keeps the server's user.
-//! But the daemon of a replica, which may open its whole pool, does not start if its files cannot get their group.
+//! But the daemon of a replica, which may open its whole pool, does not start without a user of its own.
 //!
 //! Must never: keep the server's user because of a file that a confined program can have made or changed.
 
@@ -165,6 +165,7 @@ impl Tool {
                 && controlled.iter().all(|(path, _)| can_reach(path))
         };
         if !user.passes(pool_admits) {
+            self.check_may_run_as_root(&user)?;
             return Ok(None);
         }
         for (path, access) in controlled {
@@ -180,16 +181,37 @@ impl Tool {
         Ok(Some(user))
     }
 
+    fn opens_pool(&self) -> bool {
+        self.policy.paths.iter().any(|(_, access)| *access == Access::Modify)
+    }
+
+    /// As root, a tool that may open a whole pool could write to the disks of other VMs. `user` lacks one of its files.
+    fn check_may_run_as_root(&self, user: &User) -> io::Result<()> {
+        if !self.opens_pool() {
+            return Ok(());
+        }
+        let closed = self
+            .files
+            .iter()
+            .find(|(path, access)| !user.passes(|| can_open(path, *access)));
+        let path = closed.map_or(&self.program, |(path, _)| path);
+        let problem = format!(
+            "its user may not open {}, and as root it could write to the disks of other VMs. Let other users enter the \
+             directories above that file (chmod o+x). If it is an image, let them read it (chmod o+r)",
+            path.display()
+        );
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, problem))
+    }
+
     /// Only file permissions keep a tool that may open a whole pool from the disks of other VMs. If the pool has not
     /// taken the group, the tool would run as root, or as the one user that the share gives to everybody.
     fn check_pool_separates_vms(&self, gid: u32) -> io::Result<()> {
-        let opens_pool = self.policy.paths.iter().any(|(_, access)| *access == Access::Modify);
         let lacks_group = |(path, access): &(PathBuf, Access)| {
             *access == Access::Write
                 && vm_of_file(path).is_some()
                 && path.symlink_metadata().is_ok_and(|found| found.gid() != gid)
         };
-        if opens_pool && self.files.iter().any(lacks_group) {
+        if self.opens_pool() && self.files.iter().any(lacks_group) {
             let problem = "files in this pool cannot change their group, so the daemon of a replica could write to the \
                            disks of other VMs. Export the share with no_root_squash, or use a pool on a local drive";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
@@ -314,6 +336,37 @@ mod tests {
         assert!(squashed.passes(|| job().grant_files().is_ok()));
         assert!(squashed.passes(|| replica().is_err_and(|error| error.to_string().contains("no_root_squash"))));
         assert!(replica().unwrap().is_some());
+    }
+
+    #[test]
+    fn a_tool_that_may_open_its_whole_pool_never_runs_as_root() {
+        if !plasmavmc_sandbox::can_switch_users() {
+            return;
+        }
+        let pool = tempfile::tempdir().unwrap();
+        let disk = pool.path().join(format!("disk.{}", uuid::Uuid::from_u128(1)));
+        let image = pool.path().join("base.raw");
+        for file in [&disk, &image] {
+            File::create(file).unwrap();
+        }
+        for (pool_mode, image_mode, closed) in [
+            (0o700, 0o644, Some(&disk)),
+            (0o711, 0o600, Some(&image)),
+            (0o711, 0o644, None),
+        ] {
+            fs::set_permissions(&pool, Permissions::from_mode(pool_mode)).unwrap();
+            fs::set_permissions(&image, Permissions::from_mode(image_mode)).unwrap();
+            let tool = Tool::job("perl")
+                .files([&disk], Access::Write)
+                .files([&image], Access::Read);
+            let granted = tool.allow(pool.path(), Access::Modify).grant_files();
+            if let Some(path) = closed {
+                let error = granted.unwrap_err().to_string();
+                assert!(error.contains(path.to_str().unwrap()), "{error}");
+            } else {
+                assert!(granted.unwrap().is_some());
+            }
+        }
     }
 
     #[tokio::test]

@@ -63,7 +63,7 @@ impl Limitations {
                 }
             }
             if self.pools.get(pool) == Some(&false) {
-                found.push(format!("swtpm and disk tools run as root in pool {pool}: files there cannot change their group (root squash), or other users cannot enter {}", info.directory.display()));
+                found.push(format!("swtpm and disk tools run as root in pool {pool}, and it gets no replicas: files there cannot change their group (root squash), or other users cannot enter {}", info.directory.display()));
             }
         }
         found
