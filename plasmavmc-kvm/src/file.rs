@@ -75,8 +75,19 @@ pub(crate) fn mode_for_qemu(file: &Path, mode: u32) -> io::Result<u32> {
     })
 }
 
-/// New files get QEMU's group (setgid). QEMU can create its sockets, but cannot replace the server's files (sticky).
-pub(crate) const SHARED_DIRECTORY_MODE: u32 = 0o3730;
+/// Takes from QEMU the right to create sockets beside this one. It could use up the inodes of the file system.
+pub(crate) fn forbid_new_sockets(socket: &Path) -> io::Result<()> {
+    let directory = socket.with_file_name(".");
+    if directory.metadata()?.mode() & 0o7777 == STARTING_DIRECTORY_MODE {
+        pool_fs::set_permissions(directory, Permissions::from_mode(SHARED_DIRECTORY_MODE))?;
+    }
+    Ok(())
+}
+
+/// New files get QEMU's group (setgid), and QEMU can open them.
+pub(crate) const SHARED_DIRECTORY_MODE: u32 = 0o3710;
+/// Until its monitor answers, QEMU can also create its sockets, but cannot replace the server's files (sticky).
+pub(crate) const STARTING_DIRECTORY_MODE: u32 = SHARED_DIRECTORY_MODE | 0o020;
 
 #[cfg(test)]
 mod tests {

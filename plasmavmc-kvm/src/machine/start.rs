@@ -331,6 +331,11 @@ pub(super) async fn connect_monitor(
             path: path.to_owned(),
             source,
         })?;
+    // QEMU has all its sockets once it executes commands, and a guest runs only after one.
+    file::forbid_new_sockets(path).map_err(|source| ConnectError::Directory {
+        path: path.to_owned(),
+        source,
+    })?;
     let disk_error = match qemu {
         QemuRunState::IoError => DiskIoError::query(&connection.qmp, timeout).await,
         _ => None,

@@ -51,6 +51,12 @@ pub enum ConnectError {
         #[source]
         source: io::Error,
     },
+    #[error("cannot restrict access to the directory of {path:?}")]
+    Directory {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
     #[error("capability negotiation with QEMU at {path:?} failed: {source}")]
     Negotiation {
         path: PathBuf,

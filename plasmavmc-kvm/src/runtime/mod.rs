@@ -116,7 +116,7 @@ impl RuntimeDirectory {
         let found = Self::open(vms, id)?.ok_or(RuntimeError::Gone { path: path.clone() })?;
         // The directory of a QEMU that is running keeps its mode.
         let restrict = |stat: rustix::fs::Stat| match stat.st_mode & 0o7777 {
-            file::SHARED_DIRECTORY_MODE => Ok(()),
+            file::SHARED_DIRECTORY_MODE | file::STARTING_DIRECTORY_MODE => Ok(()),
             _ => rustix::fs::fchmod(&found.directory, Mode::RWXU),
         };
         rustix::fs::fstat(&found.directory)
@@ -175,7 +175,7 @@ impl RuntimeDirectory {
             let Some(user) = user else { return Ok(()) };
             for (file, mode) in [
                 (log.as_fd(), 0o620),
-                (self.directory.as_fd(), file::SHARED_DIRECTORY_MODE),
+                (self.directory.as_fd(), file::STARTING_DIRECTORY_MODE),
             ] {
                 rustix::fs::fchown(file, None, Some(Gid::from_raw(user.gid)))?;
                 rustix::fs::fchmod(file, Mode::from_raw_mode(mode))?;

@@ -65,6 +65,7 @@ fn a_qemu_of_another_user_works_is_adopted_and_stops() {
             assert!(hard_limit.is_some_and(|limit| limit <= 4096), "{limits}");
             let directory = place.hypervisor().vms.join(machine.key().vm.to_string());
             assert_eq!(directory.metadata()?.gid(), user);
+            assert_eq!(directory.metadata()?.mode() & 0o022, 0, "QEMU can create sockets");
             assert_eq!(
                 directory.join("machine.json").metadata()?.uid(),
                 0,
