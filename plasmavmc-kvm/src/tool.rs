@@ -100,7 +100,8 @@ impl Tool {
     /// Lets it connect to a pool of Ceph, if there is one.
     pub fn with_ceph(self, ceph: Option<&CephAccess>) -> Self {
         let Some(ceph) = ceph else { return self };
-        let tool = self.with_network().uid(User::for_ceph().map(|user| user.uid));
+        let user = User::for_ceph(&ceph.config);
+        let tool = self.with_network().uid(user.map(|user| user.uid));
         tool.own_file(ceph.config.clone(), Access::Read)
     }
 
@@ -375,6 +376,19 @@ mod tests {
         let output = bash.args(["--norc", "-c", "ulimit -H -u"]).output().await.unwrap();
         let is_limited = String::from_utf8_lossy(&output.stdout).trim() == MAX_TASKS.to_string();
         assert!(is_limited || !plasmavmc_sandbox::can_switch_users(), "{output:?}");
+    }
+
+    #[test]
+    fn each_ceph_pool_has_a_user_of_its_own() {
+        let uid = |pool: &str| {
+            let access = CephAccess {
+                pool: "vms".to_owned(),
+                user: "plasmavmc".to_owned(),
+                config: format!("/pools/{pool}/ceph.conf").into(),
+            };
+            Tool::job("rbd").with_ceph(Some(&access)).uid
+        };
+        assert_eq!(uid("fast") != uid("bulk"), plasmavmc_sandbox::can_switch_users());
     }
 
     #[tokio::test]

@@ -2,6 +2,7 @@
 //!
 //! The ids of a VM follow from its UUID, so they are the same on all hosts and need no allocation.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -19,6 +20,8 @@ const END_ID: u32 = 0x7ffe_0000;
 const FIRST_NETWORK_ID: u32 = FIRST_ID + 16;
 /// No process runs as this user.
 const UNUSED_ID: u32 = FIRST_NETWORK_ID - 1;
+/// Networks have numbers up to 9999.
+const FIRST_CEPH_ID: u32 = FIRST_NETWORK_ID + 0x4000;
 const FIRST_VM_ID: u32 = FIRST_NETWORK_ID + 0x1_0000;
 /// The users of all QEMUs, and of the tools of their VMs.
 pub const VM_UIDS: Range<u32> = FIRST_VM_ID..END_ID;
@@ -89,9 +92,12 @@ impl User {
         Self::with_id(FIRST_ID + 2)
     }
 
-    /// For the programs that have the key of a Ceph pool. They parse nothing that a guest has written.
-    pub fn for_ceph() -> Option<Self> {
-        Self::with_id(FIRST_ID + 3)
+    /// For the programs that have the key of a Ceph pool. They parse nothing that a guest has written. Each pool has a
+    /// file `config` of its own, from whose path the user follows.
+    pub fn for_ceph(config: &Path) -> Option<Self> {
+        let mut hasher = DefaultHasher::new();
+        config.hash(&mut hasher);
+        Self::with_id(FIRST_CEPH_ID + (hasher.finish() % u64::from(FIRST_VM_ID - FIRST_CEPH_ID)) as u32)
     }
 
     /// For the DNS and DHCP server of the private network with this number.
