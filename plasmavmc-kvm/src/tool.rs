@@ -121,6 +121,11 @@ impl Tool {
     }
 
     fn prepare(mut self) -> io::Result<Command> {
+        for (path, access) in &self.policy.paths {
+            if *access == Access::Modify {
+                crate::pool_fs::check_no_devices(path)?;
+            }
+        }
         let user = self.grant_files()?;
         if user.is_some() {
             self.setup.limits.push((Resource::Nproc, MAX_TASKS));

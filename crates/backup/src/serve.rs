@@ -43,11 +43,9 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
     };
     // From here on, the address may be that of a mount which only this process has.
     let shown = repository.redacted_url();
-    let with_address = |error: BackupError| match error {
-        BackupError::NoRepository(_) => BackupError::NoRepository(shown.clone()),
-        other => other,
-    };
     let cache = crate::confine::enter(&mut repository, cache.as_deref(), request == WorkerRequest::Create)?;
+    let used = repository.url.clone();
+    let with_address = |error: BackupError| with_shown_address(error, &used, &shown);
     let watch = Arc::<TargetWatchdog>::default();
     let (done, outcome) = sync_channel(1);
     let watched = Arc::clone(&watch);
@@ -56,10 +54,22 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
     loop {
         match outcome.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(outcome) => return outcome.map_err(|error| with_address(watch.attribute_error(error))),
-            Err(RecvTimeoutError::Timeout) => watch.fatal_error().map_or(Ok(()), Err)?,
+            Err(RecvTimeoutError::Timeout) => watch.fatal_error().map(with_address).map_or(Ok(()), Err)?,
             Err(RecvTimeoutError::Disconnected) => return Err(BackupError::Worker("the process crashed".to_owned())),
         }
         WorkerFrame::Alive.send(&[])?;
+    }
+}
+
+/// Makes an error name the repository as the user knows it, and not by the address that this process uses.
+fn with_shown_address(error: BackupError, used: &str, shown: &str) -> BackupError {
+    let rename = |text: String| text.replace(&format!("{used}/"), &format!("{shown}/"));
+    match error {
+        BackupError::NoRepository(_) => BackupError::NoRepository(shown.to_owned()),
+        BackupError::Target(text) => BackupError::Target(rename(text)),
+        BackupError::Damaged(text) => BackupError::Damaged(rename(text)),
+        BackupError::Worker(text) => BackupError::Worker(rename(text)),
+        other => other,
     }
 }
 
@@ -272,5 +282,12 @@ mod tests {
         let expired = expired_backups_of(all.to_vec(), &[id(1), id(2)], "daily", Retention::default()).unwrap();
         let seconds: Vec<i64> = expired.iter().map(|it| it.time.timestamp().as_second()).collect();
         assert_eq!(seconds, [3]);
+    }
+
+    #[test]
+    fn an_error_names_the_files_of_a_share_by_their_own_path() {
+        let error = BackupError::Target("cannot read /proc/self/fd/7/config or /proc/self/fd/71/x".to_owned());
+        let expected = BackupError::Target("cannot read /mnt/nas/config or /proc/self/fd/71/x".to_owned());
+        assert_eq!(with_shown_address(error, "/proc/self/fd/7", "/mnt/nas"), expected);
     }
 }

@@ -267,9 +267,20 @@ pub fn can_get_devices(directory: &Path) -> io::Result<bool> {
     Ok(is_shared && !options.contains(StatVfsMountFlags::NODEV))
 }
 
+/// Refuses a directory in which another machine can make a program open a device of this host.
+pub fn check_no_devices(directory: &Path) -> io::Result<()> {
+    if can_get_devices(directory)? {
+        let problem = "is on a share that is mounted without nodev, so whoever can write to it could reach the devices \
+                       of this host. Add nodev to its mount options";
+        return Err(refusal(directory, problem));
+    }
+    Ok(())
+}
+
 /// Opens a directory for a program that opens the files in it by itself. No device or link works below the descriptor,
-/// if this process may mount and has Linux 5.14. Otherwise, the options of the pool's mount decide.
+/// if this process may mount and has Linux 5.14. Otherwise, a share has to be mounted with `nodev`.
 pub fn open_without_devices(directory: impl AsRef<Path>) -> io::Result<OwnedFd> {
+    let directory = directory.as_ref();
     let opened = open_with(directory, OFlags::PATH | OFlags::DIRECTORY, 0)?;
     let cannot_mount = [
         ErrorKind::PermissionDenied,
@@ -277,7 +288,7 @@ pub fn open_without_devices(directory: impl AsRef<Path>) -> io::Result<OwnedFd> 
         ErrorKind::InvalidInput,
     ];
     match crate::sys::mount_privately(&opened) {
-        Err(error) if cannot_mount.contains(&error.kind()) => Ok(opened.into()),
+        Err(error) if cannot_mount.contains(&error.kind()) => check_no_devices(directory).map(|()| opened.into()),
         mounted => mounted,
     }
 }

@@ -234,6 +234,36 @@ fn a_kernel_on_a_share_that_is_no_pool_is_not_opened_through_a_link() {
 }
 
 #[tokio::test]
+async fn a_share_without_nodev_is_refused_where_its_devices_would_work() {
+    // Only root can mount with `dev`.
+    if !plasmavmc_sandbox::can_switch_users() {
+        return;
+    }
+    let host = Host::unregistered();
+    let share = host.path("share");
+    fs::create_dir(&share).unwrap();
+    let open_without_the_right_to_mount = || {
+        let mut sets = rustix::thread::capabilities(None).unwrap();
+        sets.effective.remove(rustix::thread::CapabilitySet::SYS_ADMIN);
+        rustix::thread::set_capabilities(None, sets).unwrap();
+        pool_fs::open_without_devices(&share).map(drop)
+    };
+    for (option, is_refused) in [("dev", true), ("nodev", false)] {
+        let mut mount = Command::new("bindfs");
+        mount.args(["-o", option]).arg(host.path("pool")).arg(&share);
+        assert!(mount.status().unwrap().success());
+        let replica = Tool::job("perl").allow(&share, Access::Modify).command().await;
+        let opened = std::thread::scope(|scope| scope.spawn(open_without_the_right_to_mount).join());
+        let unmounted = Command::new("fusermount").arg("-uz").arg(&share).status();
+        assert!(unmounted.unwrap().success());
+        for outcome in [replica.map(drop), opened.unwrap()] {
+            let says_why = outcome.map_err(|error| error.to_string().contains("Add nodev"));
+            assert_eq!(says_why, if is_refused { Err(true) } else { Ok(()) }, "{option}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn no_tpm_starts_in_a_directory_with_a_pipe() {
     let host = Host::new();
     fs::create_dir(host.path("pool/tpm")).unwrap();
