@@ -31,6 +31,8 @@ const MAX_LINKS: usize = 40;
 const MAX_READ_BYTES: u64 = 8 << 20;
 /// How many levels of directories are removed. Ours have a few at most.
 const MAX_REMOVED_LEVELS: usize = 16;
+/// How `statfs` reports the mount option `nosymfollow`.
+const ST_NOSYMFOLLOW: u64 = 0x2000;
 /// What `statfs` reports for NFS, SMB (two numbers), CephFS, FUSE, GFS2 and OCFS2.
 const SHARED_FILE_SYSTEMS: [u32; 7] = [
     0x6969,
@@ -261,10 +263,19 @@ pub fn create_new(path: impl AsRef<Path>, mode: u32) -> io::Result<File> {
 
 /// Whether another machine can put a device node into this directory, and it would work.
 pub fn can_get_devices(directory: &Path) -> io::Result<bool> {
+    is_shared_without(directory, StatVfsMountFlags::NODEV)
+}
+
+/// Whether another machine can put a link into this directory, and a program that opens it by name would follow it.
+pub fn can_get_links(directory: &Path) -> io::Result<bool> {
+    is_shared_without(directory, StatVfsMountFlags::from_bits_retain(ST_NOSYMFOLLOW))
+}
+
+fn is_shared_without(directory: &Path, option: StatVfsMountFlags) -> io::Result<bool> {
     let pinned = pin(directory)?;
     let is_shared = SHARED_FILE_SYSTEMS.contains(&(rustix::fs::statfs(pinned.as_path())?.f_type as u32));
     let options = rustix::fs::statvfs(pinned.as_path())?.f_flag;
-    Ok(is_shared && !options.contains(StatVfsMountFlags::NODEV))
+    Ok(is_shared && !options.contains(option))
 }
 
 /// Refuses a directory in which another machine can make a program open a device of this host.

@@ -7,7 +7,7 @@ use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 use plasmavmc_kvm::machine::{check_vhost_net, qemu_user};
 use plasmavmc_kvm::storage_daemon::can_filter_connections;
 use plasmavmc_kvm::{cgroups, tool};
-use plasmavmc_sandbox::{can_switch_users, landlock_abi};
+use plasmavmc_sandbox::{can_switch_users, landlock_abi, pool_fs};
 use plasmavmc_types::{HostInfo, PoolName, VmId};
 
 /// The versions of Landlock that restrict more, with their first Linux, and what stays possible without each.
@@ -26,6 +26,8 @@ const LANDLOCK_VERSIONS: [(u32, &str, &str); 4] = [
 pub struct Limitations {
     /// Whether a pool supports unprivileged tools. The test writes to the pool, so it is made once.
     pools: BTreeMap<PoolName, bool>,
+    /// The looks at mount options that have not ended. A pool that hangs keeps only one thread.
+    mount_probes: BTreeMap<PoolName, tokio::task::JoinHandle<Option<String>>>,
 }
 
 impl Limitations {
@@ -66,8 +68,34 @@ impl Limitations {
                 found.push(format!("swtpm and disk tools run as root in pool {pool}, and it gets no replicas: files there cannot change their group (root squash), or other users cannot enter {}", info.directory.display()));
             }
         }
+        for (pool, info) in &facts.pool_places {
+            let (name, directory) = (pool.clone(), info.directory.clone());
+            let (mut probe, limit) = match self.mount_probes.remove(pool) {
+                Some(hanging) => (hanging, std::time::Duration::ZERO),
+                None => (
+                    tokio::task::spawn_blocking(move || mount_limitation(&name, &directory)),
+                    PROBE_TIMEOUT,
+                ),
+            };
+            match tokio::time::timeout(limit, &mut probe).await {
+                Ok(ended) => found.extend(ended.ok().flatten()),
+                Err(_) => drop(self.mount_probes.insert(pool.clone(), probe)),
+            }
+        }
         found
     }
+}
+
+/// May hang with the storage. The check of the pools reports one that cannot be examined.
+fn mount_limitation(pool: &PoolName, directory: &Path) -> Option<String> {
+    let is_open = pool_fs::can_get_links(directory).ok()? || pool_fs::can_get_devices(directory).ok()?;
+    is_open.then(|| {
+        format!(
+            "whoever can write to the share of pool {pool} can make swtpm and disk tools open files of this host: \
+             add nosymfollow and nodev to the mount options of {}",
+            directory.display()
+        )
+    })
 }
 
 fn landlock_limitation(abi: u32) -> Option<String> {
@@ -96,5 +124,27 @@ mod tests {
         assert!(says(2, "truncate") && says(2, "signal"));
         assert!(says(6, "Unix sockets") && !says(6, "signal"));
         assert_eq!(landlock_limitation(9), None);
+    }
+
+    #[test]
+    fn a_share_that_follows_links_is_reported() {
+        let pool = PoolName::new("nas").unwrap();
+        let (local, share) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        assert_eq!(mount_limitation(&pool, local.path()), None);
+        let run = |program: &str, options: &[&str]| {
+            let status = std::process::Command::new(program)
+                .args(options)
+                .arg(share.path())
+                .status();
+            status.unwrap().success()
+        };
+        assert!(run("bindfs", &["--no-allow-other", local.path().to_str().unwrap()]));
+        let before = mount_limitation(&pool, share.path());
+        // Only root can change the options.
+        let is_changed = run("mount", &["-o", "remount,bind,nodev,nosymfollow"]);
+        let after = mount_limitation(&pool, share.path());
+        assert!(run("fusermount", &["-uz"]));
+        assert!(before.unwrap().contains("nosymfollow"));
+        assert_eq!(after.is_none(), is_changed);
     }
 }
