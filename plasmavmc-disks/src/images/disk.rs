@@ -88,6 +88,7 @@ impl ImageManager {
                 DriverError::Refused(refused) => refused.into(),
                 other => file_error(&directory, std::io::Error::other(other)),
             })?;
+        content.check_fits(&original.disk)?;
         verify.await?;
         running.reporter.begin_step("reading the disk", 0);
         let pool = TargetPool {

@@ -42,6 +42,8 @@ use crate::firmware::FirmwareFiles;
 /// After so many bytes, a copy is flushed and the free space is checked.
 const FLUSH_BYTES: u64 = 64 << 20;
 const HOLE_BYTES: usize = 4096;
+/// What the tables of a layer may take, besides a hundredth of its data.
+const LAYER_METADATA_MB: u64 = 8;
 
 /// The files of one move.
 pub struct DiskMover<'a> {
@@ -382,7 +384,7 @@ impl<'a> DiskMover<'a> {
         }
         self.copy_layers(source, self.paths.tree(source).await?, &volume)
             .await?;
-        self.copy_layer(old, &volume, &self.tag).await
+        self.copy_layer(source, old, &volume, &self.tag).await
     }
 
     async fn attach(&self, source: &Disk) -> Result<(), DisksError> {
@@ -486,14 +488,15 @@ impl<'a> DiskMover<'a> {
         let old = self.paths.volume(source)?;
         for tag in tree.0.keys() {
             if tag != ACTIVE {
-                self.copy_layer(FileKind::Layer.path(&old, tag), volume, tag).await?;
+                self.copy_layer(source, FileKind::Layer.path(&old, tag), volume, tag)
+                    .await?;
             }
         }
         Ok(())
     }
 
     /// Makes a file the layer of a volume, unless that exists. It gets its name only after it is flushed.
-    async fn copy_layer(&self, from: PathBuf, volume: &Path, tag: &str) -> Result<(), DisksError> {
+    async fn copy_layer(&self, source: &Disk, from: PathBuf, volume: &Path, tag: &str) -> Result<(), DisksError> {
         let (to, part) = (FileKind::Layer.path(volume, tag), FileKind::Part.path(volume, tag));
         if tokio::fs::try_exists(&to).await? {
             return Ok(());
@@ -506,8 +509,16 @@ impl<'a> DiskMover<'a> {
             Ok((from.metadata()?, Arc::new([from, pool_fs::create_new(path, 0o600)?])))
         })
         .await?;
+        let (length, volume) = (found.len(), volume.to_owned());
+        let copied = blocking_io(move || Ok(layers::sibling_bytes(&volume))).await?;
+        let points = self.disks.with_view(|view| snapshots::restore_points(view, self.vm));
+        check_length(
+            source,
+            copied.saturating_add(length),
+            points.snapshots.len(),
+            self.record.phase,
+        )?;
         self.check_space(found.blocks() * 512).await?;
-        let length = found.len();
         let mut pacer = Pacer::new(self.disks);
         for start in (0..length).step_by(BLOCK_BYTES as usize) {
             if start % FLUSH_BYTES == 0 {
@@ -532,6 +543,26 @@ fn check_size(disk: &Disk, found_bytes: u64) -> Result<u64, DisksError> {
     Err(DisksError::Unmovable(format!(
         "disk {} is set to {} MiB, but its file has {found_mb} MiB. Restore it, or set that size if you have enlarged \
          the file",
+        disk.name, disk.size_mb
+    )))
+}
+
+/// Refuses files that take far more than the layers of this disk can. The pool chooses their length and their number.
+fn check_length(disk: &Disk, bytes: u64, snapshots: usize, phase: DiskMovePhase) -> Result<(), DisksError> {
+    // A move that is committed cannot be given up. So it has room for what the guest has written meanwhile, and for the
+    // layers of snapshots that were deleted meanwhile: nothing merges them before it has ended.
+    let max_layers = match phase {
+        DiskMovePhase::Committed => snapshots::MAX_SNAPSHOTS + 12,
+        _ => snapshots + 8,
+    };
+    let layer_mb = disk.size_mb.saturating_add(disk.size_mb / 100 + LAYER_METADATA_MB);
+    let found_mb = bytes >> 20;
+    if found_mb <= layer_mb.saturating_mul(max_layers as u64) {
+        return Ok(());
+    }
+    Err(DisksError::Unmovable(format!(
+        "disk {} is set to {} MiB, but its files have at least {found_mb} MiB. Wait until its layers are merged, or \
+         restore it",
         disk.name, disk.size_mb
     )))
 }
@@ -572,5 +603,17 @@ mod tests {
         }
         let error = check_size(&disk, (8 << 20) + 512).unwrap_err().to_string();
         assert!(error.contains("is set to 8 MiB, but its file has 9 MiB"), "{error}");
+    }
+
+    #[test]
+    fn files_that_are_far_longer_than_their_disk_are_not_moved() {
+        let location = DiskLocation::File { path: "/disk".into() };
+        let disk = Disk::new(ShortName::new("root").unwrap(), location, 1024);
+        let fits = |gib: u64, snapshots, phase| check_length(&disk, gib << 30, snapshots, phase).is_ok();
+        assert!(fits(8, 0, DiskMovePhase::Copying) && !fits(9, 0, DiskMovePhase::Copying));
+        assert!(fits(9, 1, DiskMovePhase::Copying));
+        assert!(fits(10, 0, DiskMovePhase::Committed) && !fits(100, 0, DiskMovePhase::Committed));
+        // All snapshots may be deleted after the commit.
+        assert!(fits(24, snapshots::MAX_SNAPSHOTS, DiskMovePhase::Copying) && fits(25, 0, DiskMovePhase::Committed));
     }
 }

@@ -8,7 +8,7 @@ use super::make::virtual_size;
 use super::probe::ImageUsage;
 use super::{QemuImg, VerifiedDisk};
 use crate::argv::{CephAccess, VmResources};
-use crate::refused::PreflightError;
+use crate::refused::{PreflightError, PreflightReason};
 
 /// A disk that `qemu-img` can read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +27,20 @@ impl DiskContent {
         let (path, _) = resources.resolve_image("disk", &disk.location)?;
         let size_bytes = virtual_size("disk", path, disk.format, ImageUsage::READ).await?.bytes;
         Self::with_size(disk, resources, size_bytes).await
+    }
+
+    /// Refuses more than the settings of the disk say, which are what quotas count. A pool or a QEMU can forge a header.
+    pub fn check_fits(&self, disk: &Disk) -> Result<(), PreflightError> {
+        let requested_bytes = disk.size_mb.saturating_mul(1 << 20);
+        if self.size_bytes <= requested_bytes {
+            return Ok(());
+        }
+        let reason = PreflightReason::SizeMismatch {
+            path: self.files.last().cloned().unwrap_or_else(|| "its volume".into()),
+            requested_bytes,
+            found_bytes: self.size_bytes,
+        };
+        Err(PreflightError::new(format!("disk {}", disk.name), reason))
     }
 
     /// Describes a disk whose size is known.

@@ -9,6 +9,7 @@ use plasmavmc_kvm::images::DiskContent;
 use plasmavmc_kvm::tool::Tool;
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::Progress;
+use rustix::process::Resource;
 
 use super::convert::convert;
 use super::partial::{IMAGE_FILE, PartialImage};
@@ -16,6 +17,9 @@ use super::{
     ConvertedImage, ImportError, SourceFormat, TargetPool, acquire_import_slot, blocking_with_timeout,
     supervise_conversion, sync_and_hash, watch_free_space,
 };
+
+/// What the tables of an image may take, besides a hundredth of its data.
+const METADATA_BYTES: u64 = 8 << 20;
 
 /// Converts a disk that nobody writes to a plain qcow2 image in the pool, without a backing file. The caller publishes
 /// it. `progress` is as for [`super::import`].
@@ -45,7 +49,10 @@ async fn write_flat_image(
     pool: TargetPool<'_>,
     percent: &AtomicU64,
 ) -> Result<(), ImportError> {
+    // The header may have been changed since the size was read.
+    let max_bytes = disk.size_bytes.saturating_add(disk.size_bytes / 100 + METADATA_BYTES);
     let tool = Tool::job(qemu_img)
+        .limit(Resource::Fsize, max_bytes)
         .files(&disk.files, Access::Read)
         .with_ceph(disk.ceph.as_ref())
         .own_file(partial.directory.join(IMAGE_FILE), Access::Write);

@@ -50,3 +50,40 @@ async fn the_image_of_a_clone_has_all_that_its_guest_saw_and_needs_no_other_imag
     qemu_img(&["compare", "-f", "qcow2", "-F", "qcow2", disk_text, image_text]);
     assert_eq!(place.images().len(), 2, "{:?}", place.images());
 }
+
+#[tokio::test]
+async fn a_disk_that_is_larger_than_its_settings_is_not_copied() {
+    let place = ImportFixture::new();
+    let path = place.path("web-root");
+    let text = path.to_str().unwrap();
+    qemu_img(&["create", "-q", "-f", "qcow2", text, "2M"]);
+    let location = DiskLocation::File { path: path.clone() };
+    let disk = |size_mb: u64| Disk::new(ShortName::new("root").unwrap(), location.clone(), size_mb);
+    let (program, resources) = (QemuImg::find(None).await.unwrap(), VmResources::default());
+    let content = program.disk_content("root", &disk(1), &resources).await.unwrap();
+    let refused = content.check_fits(&disk(1)).unwrap_err().to_string();
+    assert!(refused.contains("has 2 MiB"), "{refused}");
+    content.check_fits(&disk(2)).unwrap();
+
+    // The pool enlarges it after the check.
+    qemu_img(&["resize", "-q", "-f", "qcow2", text, "32M"]);
+    qemu_img(&[
+        "bench",
+        "-w",
+        "-c",
+        "32",
+        "-s",
+        "1M",
+        "--pattern",
+        "7",
+        "-f",
+        "qcow2",
+        text,
+    ]);
+    let pool = TargetPool {
+        directory: &place.pool(),
+        keep_free_bytes: 0,
+    };
+    let converted = flatten(Path::new("qemu-img"), &content, pool, |_| ControlFlow::Continue(())).await;
+    assert!(converted.is_err());
+}
