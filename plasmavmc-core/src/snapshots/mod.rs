@@ -573,7 +573,9 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
             add(
                 format!("move {vm}"),
                 format!(
-                    "the move of the disks of VM {name} is stalled, so the VM can neither start nor fail over: {why}"
+                    "the move of the disks of VM {name} is stalled, so the VM can neither start nor fail over: {why}. \
+                     If its old files are lost or damaged, copy what you need from the guest while it runs, then \
+                     delete the VM and restore its backup"
                 ),
             );
         }

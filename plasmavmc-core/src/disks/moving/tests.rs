@@ -157,6 +157,9 @@ fn the_last_layer_is_copied_after_the_switch_and_the_old_files_go_after_that() {
     let stalled = note_problem(&world.cluster.view, vm_id(1), host_id(1), "full").unwrap();
     world.store(&stalled);
     assert!(note_problem(&world.cluster.view, vm_id(1), host_id(1), "full").is_none());
+    let problems = crate::snapshots::problems(&world.cluster.view);
+    let text = &problems[&format!("move {}", vm_id(1))].text;
+    assert!(text.contains("full") && text.contains("restore its backup"), "{text}");
     assert!(start_blocker(&world.cluster.view, vm_id(1)).is_some());
     let finished = finish(&world.cluster.view, vm_id(1), host_id(1)).unwrap();
     world.store(&finished);
