@@ -62,6 +62,7 @@ pub struct Accounts {
     open: Arc<Mutex<HashMap<Holder, Weak<AccountState>>>>,
     used_by_strangers: Arc<Mutex<usize>>,
     used_by_users: Arc<Mutex<usize>>,
+    used_by_users_remotely: Arc<Mutex<usize>>,
 }
 
 /// The account of one caller. Clones share it.
@@ -75,6 +76,8 @@ struct AccountState {
     /// Locked after `used`.
     used_by_all: Arc<Mutex<usize>>,
     worker: Arc<tokio::sync::Mutex<()>>,
+    /// What other hosts hold for the calls that this server passes on. Only users have it.
+    remote: Option<Account>,
 }
 
 /// Bytes of an account, released on drop.
@@ -106,9 +109,12 @@ impl Accounts {
         }
         open.retain(|_, state| state.strong_count() > 0);
         let account = match holder {
-            Holder::Stranger(_) => Account::new(STRANGER_LIMITS, Arc::clone(&self.used_by_strangers)),
-            Holder::User(_) => Account::new(USER_LIMITS, Arc::clone(&self.used_by_users)),
-            Holder::Admin(_) => Account::new(ADMIN_LIMITS, Arc::default()),
+            Holder::Stranger(_) => Account::new(STRANGER_LIMITS, Arc::clone(&self.used_by_strangers), None),
+            Holder::User(_) => {
+                let remote = Account::new(USER_LIMITS, Arc::clone(&self.used_by_users_remotely), None);
+                Account::new(USER_LIMITS, Arc::clone(&self.used_by_users), Some(remote))
+            }
+            Holder::Admin(_) => Account::new(ADMIN_LIMITS, Arc::default(), None),
         };
         open.insert(holder, Arc::downgrade(&account.0));
         account
@@ -116,18 +122,19 @@ impl Accounts {
 }
 
 impl Account {
-    fn new(limits: Limits, used_by_all: Arc<Mutex<usize>>) -> Self {
+    fn new(limits: Limits, used_by_all: Arc<Mutex<usize>>, remote: Option<Self>) -> Self {
         Self(Arc::new(AccountState {
             limits,
             used: Mutex::new(0),
             used_by_all,
             worker: Arc::default(),
+            remote,
         }))
     }
 
     /// An account for what the cluster does by itself.
     pub fn of_the_cluster() -> Self {
-        Self::new(ADMIN_LIMITS, Arc::default())
+        Self::new(ADMIN_LIMITS, Arc::default(), None)
     }
 
     /// The most bytes that can ever be charged.
@@ -143,6 +150,11 @@ impl Account {
         };
         charge.raise_to(bytes)?;
         Ok(charge)
+    }
+
+    /// Charges what another host holds for this caller. That has a limit of its own, because it is other memory.
+    pub fn charge_remote(&self, bytes: usize) -> Result<Option<Charge>, ApiError> {
+        self.0.remote.as_ref().map(|remote| remote.charge(bytes)).transpose()
     }
 
     /// Charges what the server holds even if it refuses a call. This may exceed the limit by a quarter, so that a caller

@@ -51,7 +51,7 @@ pub async fn open(
     let location = locate_vm(&member, backend, &first.id, no_connection_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
-    let relay = Relay::new(&backend.account)?;
+    let relay = Relay::new(&backend.account, location.host != backend.host)?;
     relay.fit(first.encoded_len())?;
     let first = ConnectRequest { id, source: 0, ..first };
     let (input, failure) = forward_input(first, relay.charge_input(input.boxed()));

@@ -44,7 +44,7 @@ pub async fn open(
     let location = locate_vm(&member, backend, &first.id, no_console_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
-    let relay = Relay::new(&backend.account)?;
+    let relay = Relay::new(&backend.account, location.host != backend.host)?;
     relay.fit(first.encoded_len())?;
     let (input, failure) = forward_input(ConsoleInput { id, ..first }, relay.charge_input(input.boxed()));
     let input = relay.attach_to(input);

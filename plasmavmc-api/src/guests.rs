@@ -80,7 +80,7 @@ macro_rules! streamed_from_its_host {
         let location = locate_vm(&member, &backend, &request.id, no_connection_error).await?;
         request.id = location.vm.to_string();
         let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
-        let relay = Relay::new(&backend.account)?;
+        let relay = Relay::new(&backend.account, location.host != backend.host)?;
         let output = forward_output(
             &member,
             forward_to_vm_host(&member, &location, PEER_TIMEOUT, call).await?,
@@ -152,7 +152,7 @@ impl GuestService for Api {
         let mut first = read_first_message(&mut input, |first| &first.id).await?;
         let location = locate_vm(&member, &backend, &first.id, no_connection_error).await?;
         first.id = location.vm.to_string();
-        let relay = Relay::new(&backend.account)?;
+        let relay = Relay::new(&backend.account, location.host != backend.host)?;
         relay.fit(first.encoded_len())?;
         let input = backend.stream_while_visible(location.vm, relay.charge_input(input.boxed()));
         let (input, failure) = split_stream_error(input);

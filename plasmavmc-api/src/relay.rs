@@ -22,6 +22,8 @@ use crate::error::ApiError;
 
 /// Unread output, and the buffers of the connection to the host.
 const RELAY_BYTES: usize = RELAY_WINDOW_BYTES as usize + (256 << 10);
+/// The window, the queues and the buffers on the VM's host, if that is another one.
+const REMOTE_BYTES: usize = 3 << 19;
 /// How many messages of a client wait behind the one that it has paid for on arrival.
 const INPUT_COPIES: usize = 4;
 
@@ -29,7 +31,10 @@ type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The charge for one such call. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Relay(Arc<Mutex<Charge>>);
+pub struct Relay {
+    local: Arc<Mutex<Charge>>,
+    _remote: Option<Arc<Charge>>,
+}
 
 /// A stream that keeps the charge of its call. Either direction may outlast the other.
 pub struct Relayed<S> {
@@ -38,13 +43,21 @@ pub struct Relayed<S> {
 }
 
 impl Relay {
-    pub fn new(account: &Account) -> Result<Self, ApiError> {
-        Ok(Self(Arc::new(Mutex::new(account.charge(RELAY_BYTES)?))))
+    pub fn new(account: &Account, is_remote: bool) -> Result<Self, ApiError> {
+        let remote = if is_remote {
+            account.charge_remote(REMOTE_BYTES)?
+        } else {
+            None
+        };
+        Ok(Self {
+            local: Arc::new(Mutex::new(account.charge(RELAY_BYTES)?)),
+            _remote: remote.map(Arc::new),
+        })
     }
 
     /// Makes room for queues that are full of messages of this size.
     pub fn fit(&self, message_bytes: usize) -> Result<(), ApiError> {
-        self.0.lock().raise_to(RELAY_BYTES + INPUT_COPIES * message_bytes)
+        self.local.lock().raise_to(RELAY_BYTES + INPUT_COPIES * message_bytes)
     }
 
     /// Replaces a message for which there is no room with an error.
@@ -120,9 +133,13 @@ pub fn end_on_failure<T: Send + 'static>(output: Messages<T>, failure: oneshot::
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_core::access::scope::Scope;
     use plasmavmc_proto::api::ConsoleInput;
+    use plasmavmc_types::Role;
 
     use super::*;
+    use crate::accounts::Accounts;
+    use crate::caller::Identity;
 
     fn typed(bytes: usize) -> ConsoleInput {
         ConsoleInput {
@@ -135,7 +152,7 @@ mod tests {
     async fn input_that_does_not_fit_ends_the_output_with_an_error() {
         let account = Account::of_the_cluster();
         let _others = account.charge(account.limit() - RELAY_BYTES - 1000).unwrap();
-        let relay = Relay::new(&account).unwrap();
+        let relay = Relay::new(&account, false).unwrap();
         let input = stream::iter([10, 1000, 10]).map(typed).map(Ok::<_, Status>).boxed();
         let (sent, failure) = forward_input(typed(1), relay.charge_input(input));
         let sent: Vec<usize> = sent.map(|message| message.data.len()).collect().await;
@@ -152,10 +169,27 @@ mod tests {
         let (sent, failure) = forward_input(typed(1), stream::empty());
         assert_eq!(sent.count().await, 1);
         let output = end_on_failure::<u8>(stream::iter([Ok(1), Ok(2)]).boxed(), failure);
-        let output = Relay::new(&account).unwrap().attach_to(output);
+        let output = Relay::new(&account, false).unwrap().attach_to(output);
         account.charge(account.limit()).unwrap_err();
         let received: Vec<u8> = output.map(Result::unwrap).collect().await;
         assert_eq!(received, [1, 2]);
         account.charge(account.limit()).unwrap();
+    }
+
+    #[test]
+    fn a_user_has_room_for_twenty_streams_to_other_hosts_and_is_told_when_it_is_full() {
+        let account = Accounts::default().of_caller(&Identity {
+            name: "anna".to_owned(),
+            role: Role::Operator,
+            scope: Scope::All,
+            token: None,
+        });
+        let open: Vec<Relay> = std::iter::from_fn(|| Relay::new(&account, true).ok()).collect();
+        assert_eq!(open.len(), 21);
+        let refused = Relay::new(&account, true).unwrap_err().to_string();
+        assert!(refused.contains("close some"), "{refused}");
+        Relay::new(&account, false).unwrap();
+        drop(open);
+        Relay::new(&account, true).unwrap();
     }
 }

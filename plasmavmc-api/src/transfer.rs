@@ -197,7 +197,7 @@ impl TransferService for Api {
             Ok::<_, ApiError>((vm, VmDisks::for_vm(view, vm)?.host))
         })?;
         let request = ExportVmRequest { id: vm.to_string() };
-        let relay = Relay::new(&backend.account)?;
+        let relay = Relay::new(&backend.account, host != backend.host)?;
         relay.fit(EXPORT_MESSAGE_BYTES)?;
         let output = self
             .forward_stream(host, |mut server| async move {
