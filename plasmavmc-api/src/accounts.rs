@@ -1,6 +1,6 @@
 //! One account for each caller of this server. Whatever the server holds for a caller is charged to it in bytes of
 //! memory: connections, calls, streams, requests and responses that are not read yet. And a caller occupies one worker
-//! at a time.
+//! at a time. The calls of a user also get only a share of a processor.
 //!
 //! A call that keeps more than its messages charges that to `Backend::account`. It takes the account's `worker` before
 //! it joins a queue of all callers.
@@ -9,15 +9,27 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
 
 use chainfire::transport::client_network;
 use parking_lot::Mutex;
 use plasmavmc_types::Role;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::Identity;
 use crate::error::ApiError;
+
+/// A user gets one processor divided by this.
+const PROCESSOR_DIVISOR: u32 = 2;
+/// What a call costs besides the time that is measured. So not too many begin before any has been measured.
+const CALL_PROCESSOR_TIME: Duration = Duration::from_micros(2500);
+/// A user may use the share of this much time in advance.
+const BURST: Duration = Duration::from_secs(2);
+/// One long call, such as an upload, delays the next ones by no more than this.
+const MAX_DELAY: Duration = Duration::from_secs(2);
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits in bytes, for one kind of caller.
 #[derive(Debug, Clone, Copy)]
@@ -28,23 +40,28 @@ struct Limits {
     shared: usize,
     /// What a caller gets even if the others have taken all that is shared.
     assured: usize,
+    /// Whether its calls wait when they have used their share of a processor.
+    is_paced: bool,
 }
 
 const STRANGER_LIMITS: Limits = Limits {
     own: 8 << 20,
     shared: 16 << 20,
     assured: 1 << 20,
+    is_paced: false,
 };
 const USER_LIMITS: Limits = Limits {
     own: 32 << 20,
     shared: 128 << 20,
     assured: 4 << 20,
+    is_paced: true,
 };
 /// Admins are trusted. This only stops a program that has run wild.
 const ADMIN_LIMITS: Limits = Limits {
     own: 512 << 20,
     shared: 512 << 20,
     assured: 512 << 20,
+    is_paced: false,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -59,7 +76,7 @@ enum Holder {
 /// The accounts of a server. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Accounts {
-    open: Arc<Mutex<HashMap<Holder, Weak<AccountState>>>>,
+    open: Arc<Mutex<HashMap<Holder, Account>>>,
     used_by_strangers: Arc<Mutex<usize>>,
     used_by_users: Arc<Mutex<usize>>,
     used_by_users_remotely: Arc<Mutex<usize>>,
@@ -72,6 +89,10 @@ pub struct Account(Arc<AccountState>);
 #[derive(Debug)]
 struct AccountState {
     limits: Limits,
+    /// Until when the caller has used its share of a processor.
+    used_until: Mutex<Instant>,
+    /// The calls that wait for that share.
+    turns: tokio::sync::Mutex<()>,
     used: Mutex<usize>,
     /// Locked after `used`.
     used_by_all: Arc<Mutex<usize>>,
@@ -104,10 +125,12 @@ impl Accounts {
 
     fn find_or_open(&self, holder: Holder) -> Account {
         let mut open = self.open.lock();
-        if let Some(state) = open.get(&holder).and_then(Weak::upgrade) {
-            return Account(state);
+        if let Some(account) = open.get(&holder) {
+            return account.clone();
         }
-        open.retain(|_, state| state.strong_count() > 0);
+        // A user who connects anew must not get a new share of the processor.
+        let now = Instant::now();
+        open.retain(|_, Account(state)| Arc::strong_count(state) > 1 || *state.used_until.lock() > now);
         let account = match holder {
             Holder::Stranger(_) => Account::new(STRANGER_LIMITS, Arc::clone(&self.used_by_strangers), None),
             Holder::User(_) => {
@@ -116,7 +139,7 @@ impl Accounts {
             }
             Holder::Admin(_) => Account::new(ADMIN_LIMITS, Arc::default(), None),
         };
-        open.insert(holder, Arc::downgrade(&account.0));
+        open.insert(holder, account.clone());
         account
     }
 }
@@ -125,6 +148,8 @@ impl Account {
     fn new(limits: Limits, used_by_all: Arc<Mutex<usize>>, remote: Option<Self>) -> Self {
         Self(Arc::new(AccountState {
             limits,
+            used_until: Mutex::new(Instant::now()),
+            turns: tokio::sync::Mutex::default(),
             used: Mutex::new(0),
             used_by_all,
             worker: Arc::default(),
@@ -163,6 +188,38 @@ impl Account {
         let mut charge = self.charge(0)?;
         charge.raise_within(bytes, |limit| limit + limit / 4)?;
         Ok(charge)
+    }
+
+    /// Counts processor time that the server has spent on this caller.
+    pub fn spend(&self, time: Duration) {
+        if self.0.limits.is_paced {
+            let (mut used_until, now) = (self.0.used_until.lock(), Instant::now());
+            *used_until = (now.max(*used_until) + time * PROCESSOR_DIVISOR).min(now + BURST + MAX_DELAY);
+        }
+    }
+
+    fn delay(&self) -> Duration {
+        self.0
+            .used_until
+            .lock()
+            .saturating_duration_since(Instant::now() + BURST)
+    }
+
+    /// Waits until the caller's share of a processor allows another call. `held_bytes` are charged while it waits.
+    pub async fn wait_for_turn(&self, held_bytes: usize) -> Result<(), ApiError> {
+        if self.delay().is_zero() {
+            self.spend(CALL_PROCESSOR_TIME);
+            return Ok(());
+        }
+        let _held = self.charge(held_bytes)?;
+        let turn = async {
+            let _first = self.0.turns.lock().await;
+            while !self.delay().is_zero() {
+                sleep(self.delay()).await;
+            }
+            self.spend(CALL_PROCESSOR_TIME);
+        };
+        timeout(TURN_TIMEOUT, turn).await.map_err(|_| ApiError::CallsTooFast)
     }
 
     /// Waits until the caller's earlier work is done. Take this before joining a queue that all callers share: then
@@ -240,6 +297,8 @@ mod tests {
         account_of(&accounts, "bob", Role::Viewer).charge(limit).unwrap();
         drop(all);
         account_of(&accounts, "anna", Role::Viewer).charge(limit).unwrap();
+        // A new account removes those that are not in use.
+        account_of(&accounts, "carl", Role::Viewer);
         assert_eq!(accounts.open.lock().len(), 1);
     }
 
@@ -260,5 +319,41 @@ mod tests {
         charge(201, STRANGER_LIMITS.assured).unwrap();
         let user = account_of(&accounts, "anna", Role::Viewer);
         user.charge(USER_LIMITS.own).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_user_who_connects_anew_still_waits() {
+        let accounts = Accounts::default();
+        account_of(&accounts, "anna", Role::Viewer).spend(Duration::from_secs(60));
+        account_of(&accounts, "bob", Role::Viewer);
+        assert_eq!(account_of(&accounts, "anna", Role::Viewer).delay(), MAX_DELAY);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_user_who_has_used_its_share_of_a_processor_waits() {
+        let accounts = Accounts::default();
+        let seconds_for = async |account: &Account, calls: usize, millis_each: u64| {
+            let began = Instant::now();
+            for _ in 0..calls {
+                account.wait_for_turn(1).await.unwrap();
+                account.spend(Duration::from_millis(millis_each));
+            }
+            began.elapsed().as_secs()
+        };
+        let anna = account_of(&accounts, "anna", Role::Viewer);
+        assert_eq!(seconds_for(&anna, 300, 0).await, 0);
+        assert_eq!(seconds_for(&anna, 1000, 0).await, 4);
+        assert_eq!(seconds_for(&anna, 100, 50).await, 10);
+        anna.spend(Duration::from_secs(3600));
+        anna.wait_for_turn(usize::MAX).await.unwrap_err();
+        assert_eq!(
+            seconds_for(&account_of(&accounts, "bob", Role::Viewer), 300, 0).await,
+            0
+        );
+        assert_eq!(
+            seconds_for(&account_of(&accounts, "root", Role::Admin), 1000, 50).await,
+            0
+        );
+        assert_eq!(seconds_for(&anna, 1, 0).await, MAX_DELAY.as_secs());
     }
 }

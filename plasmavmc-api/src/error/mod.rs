@@ -88,6 +88,8 @@ pub enum ApiError {
         .limit.div_ceil(1 << 20)
     )]
     AccountFull { limit: usize },
+    #[error("your calls need more processor time than this server has for you: call less often, or use another server")]
+    CallsTooFast,
     #[error("too many consoles on this server (limit per client: {limit}): close some, or use another server")]
     TooManyConsoles { limit: usize },
     #[error("too many connections to guests (limit per server: {limit}): close some")]
@@ -411,7 +413,9 @@ impl ApiError {
             ApiError::CacheBehind(_) => Reason::Behind,
             ApiError::TooManyConsoles { .. } => Reason::TooManyConsoles,
             ApiError::TooManyConnections { .. } => Reason::TooManyConnections,
-            ApiError::TooManyRequests | ApiError::AccountFull { .. } => Reason::TooManyRequests,
+            ApiError::TooManyRequests | ApiError::AccountFull { .. } | ApiError::CallsTooFast => {
+                Reason::TooManyRequests
+            }
             ApiError::RequestTimeout(_) => Reason::RequestLate,
             ApiError::RevisionCompacted { .. } => Reason::RevisionCompacted,
             ApiError::RevisionAhead { .. } => Reason::RevisionAhead,

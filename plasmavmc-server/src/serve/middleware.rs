@@ -121,6 +121,7 @@ pub async fn handle_call(
     }
     request.extensions_mut().insert(call.target.clone());
     let admitted = admitted.and_then(|caller| calls.admit_call(method, &path, &bill, &mut request).map(|()| caller));
+    let admitted = in_turn(admitted, &bill).await;
     let mut response = match admitted.and_then(|caller| calls.attach_identity(caller, login, &mut request)) {
         Err(error @ ApiError::UnknownMethod(_)) => {
             error_response(request.headers(), StatusCode::NOT_FOUND, error.into())
@@ -153,6 +154,13 @@ pub async fn handle_call(
         response.headers_mut().insert(REQUEST_ID_HEADER, value);
     }
     response
+}
+
+/// Lets a caller who was admitted wait for its share of a processor.
+async fn in_turn(admitted: Result<Option<Identity>, ApiError>, bill: &Bill) -> Result<Option<Identity>, ApiError> {
+    let caller = admitted?;
+    bill.wait_for_turn().await?;
+    Ok(caller)
 }
 
 fn caller_name(admitted: &Result<Option<Identity>, ApiError>) -> &str {
@@ -223,7 +231,7 @@ pub async fn metrics(
     let viewer = RequiredAccess::Role(Role::Viewer);
     let admitted = access::authorize(&calls.membership, viewer, &headers, &extensions, &bill).await;
     let who = caller_name(&admitted).to_owned();
-    let refused = match admitted {
+    let refused = match in_turn(admitted, &bill).await {
         // The metrics contain VM names.
         Ok(Some(caller)) if caller.scope.is_limited() => {
             Some(ApiError::from(Rejection::needs_all_vm_access("read the metrics")))

@@ -7,6 +7,7 @@
 //!   a call          until the last byte of its response has left
 //!   its request     each message when its length is known, and what it would decode to before it is decoded: see `requests`
 //!   its response    each part, until it has left
+//!   its time        what the processor spends until the response begins. It delays the next calls of a user
 //! ```
 //! A request is charged to its address until its caller is authenticated. A connection whose payer has no room even
 //! for a refusal is closed. One without a payer has the small budget that chainfire gives to strangers.
@@ -18,7 +19,7 @@ pub mod requests;
 pub mod shapes;
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -37,6 +38,7 @@ use parking_lot::Mutex;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::accounts::{Account, Accounts, Charge};
 use plasmavmc_api::caller::Identity;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::server::TcpConnectInfo;
@@ -178,6 +180,28 @@ impl Bill {
         Ok(())
     }
 
+    /// Waits for the caller's share of a processor. Meanwhile, HTTP/2 may hold a window of the request.
+    pub async fn wait_for_turn(&self) -> Result<(), ApiError> {
+        let Some(caller) = self.0.caller.get() else {
+            return Ok(());
+        };
+        caller.wait_for_turn(CLIENT_WINDOW_BYTES as usize).await
+    }
+
+    /// Counts the processor time of some work, once its caller is known.
+    async fn measure<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
+        let thread_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        std::future::poll_fn(|context| {
+            let before = thread_time();
+            let polled = work.as_mut().poll(context);
+            if let Some(caller) = self.0.caller.get() {
+                caller.spend(thread_time().saturating_sub(before));
+            }
+            polled
+        })
+        .await
+    }
+
     fn is_call(&self) -> bool {
         !self.0.charges.lock().is_empty()
     }
@@ -229,7 +253,7 @@ async fn respond(bill: Bill, mut request: Request, next: Next) -> Response {
     let is_rest = request.uri().path().starts_with(plasmavmc_json::rest::PATH_PREFIX);
     request.extensions_mut().insert(bill.clone());
     let request = request.map(|body| charge_when_read(body, bill.clone()));
-    let response = next.run(request).await;
+    let response = bill.measure(pin!(next.run(request))).await;
     if response.body().is_end_stream() {
         return response;
     }

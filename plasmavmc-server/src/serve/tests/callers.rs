@@ -267,3 +267,23 @@ async fn a_request_that_ends_within_a_message_is_not_passed_on() {
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     port.ends().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_who_calls_without_a_pause_is_slowed_down_and_not_refused() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "eve", "role": "viewer"})).await;
+    let (channel, began) = (port.channel().await, std::time::Instant::now());
+    let method = ("/plasmavmc.UserService/WhoAmI", NATIVE);
+    for _ in 0..800 {
+        let response = call(channel.clone(), &token, method, framed(&[]).into()).await;
+        assert!(
+            !response.headers().contains_key("grpc-status"),
+            "{:?}",
+            response.headers()
+        );
+        let body = axum::body::Body::new(response.into_body());
+        axum::body::to_bytes(body, usize::MAX).await.unwrap();
+    }
+    assert!(began.elapsed() > Duration::from_millis(1900));
+    port.ends().await;
+}
