@@ -79,7 +79,11 @@ async fn find_user(context: &Context, doing: &str, name: &str) -> Result<Option<
 async fn update_user(context: &Context, request: UpdateUserRequest) -> Result<(), Failure> {
     let doing = format!("update user {}", request.name);
     let before = find_user(context, &doing, &request.name).await?;
+    let note = trust_note(&request.name, request.role(), request.only.as_ref());
     let after = context.call(&doing, request).await?;
+    if let Some(note) = note {
+        context.print_note(&note);
+    }
     let warning = before.and_then(|before| removed_limits_warning(&before, &after));
     let printed = context.print_table(&[after], users_table);
     if let Some(warning) = warning {
@@ -185,11 +189,25 @@ fn limits_from_args((key, value): (String, String), quota: QuotaArgs) -> Limits 
     }
 }
 
+/// What an admin trusts an operator with.
+fn trust_note(name: &str, role: Role, only: Option<&Limits>) -> Option<String> {
+    (role == Role::Operator && only.is_none()).then(|| {
+        format!(
+            "{name} can run commands in all guests, and add images under free names, which anybody may then use for a \
+             VM. To prevent that, limit the user with --only"
+        )
+    })
+}
+
 async fn add_user(context: &Context, request: CreateUserRequest) -> Result<(), Failure> {
     let name = request.name.clone();
+    let note = trust_note(&name, request.role(), request.only.as_ref());
     let made = context.call(&format!("add user {name}"), request).await?;
     if context.screen.quiet {
         return print(&made.invitation);
+    }
+    if let Some(note) = note {
+        context.print_note(&note);
     }
     context.print(&made, || {
         format!(
@@ -199,4 +217,16 @@ async fn add_user(context: &Context, request: CreateUserRequest) -> Result<(), F
             made.invitation
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_admin_is_told_that_the_images_of_an_operator_without_limits_are_trusted() {
+        assert!(trust_note("ann", Role::Operator, None).unwrap().contains("add images"));
+        assert_eq!(trust_note("ann", Role::Operator, Some(&Limits::default())), None);
+        assert_eq!(trust_note("ann", Role::Viewer, None), None);
+    }
 }
