@@ -2,15 +2,15 @@
 //!
 //! - HTTP/2 parses all requests that it can read before the first one starts. So it gets them one by one, and none
 //!   while a few have not started.
-//! - An unread DATA frame keeps the whole buffer that it was read into, however short it is. The program is asked to
-//!   pay for that, and the connection is closed if it refuses.
+//! - An unread DATA frame keeps the whole buffer that it was read into, however short it is. Frames that are close
+//!   together share one. The program is asked to pay for that, and the connection is closed if it refuses.
 //!
 //! Only the headers of frames are looked at. HTTP/2 checks them, and ends the connection if they are wrong.
 //!
 //! Must never: pass on a byte after the headers of a request before HTTP/2 has handed that request over. That is how
 //! the stream of a request is known.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::pin::Pin;
@@ -24,8 +24,13 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
 
 const MAX_UNSTARTED_REQUESTS: usize = 4;
-/// The size of the largest frame, and so of the usual read buffer of HTTP/2.
+/// The size of the largest frame.
 const BUFFER_BYTES: usize = 16 << 10;
+/// HTTP/2 doubles its read buffer when a frame does not fit, which can happen until it holds two of the largest.
+const MAX_KEPT_BUFFER_BYTES: usize = 4 * BUFFER_BYTES;
+/// The entry of an unread frame in the queue of its stream.
+const QUEUED_FRAME_BYTES: usize = 256;
+const MAX_PADDING_BYTES: usize = 256;
 /// Less than this is part of the cost of a call.
 const CHARGE_STEP_BYTES: usize = 64 << 10;
 
@@ -47,13 +52,22 @@ struct IntakeState {
     reader: Option<Waker>,
     /// The stream of the last HEADERS frame.
     last_stream: u32,
-    /// For each stream whose body is still held: how much its unread frames may keep besides their content.
-    slack_by_stream: HashMap<u32, usize>,
+    /// For each stream whose body is still held.
+    unread: HashMap<u32, UnreadFrames>,
+    /// How much all unread frames may keep besides their content.
     slack_bytes: usize,
     /// How much was received since there was no slack. The buffers that are kept hold no more than that.
     received_bytes: usize,
     charged_bytes: usize,
     charge: Option<Box<dyn FnMut(usize) -> bool + Send>>,
+}
+
+#[derive(Default)]
+struct UnreadFrames {
+    /// For each frame, the oldest first: how much it keeps besides its content and the buffer of the oldest.
+    slack: VecDeque<usize>,
+    /// Where in the connection the newest one ends.
+    end: u64,
 }
 
 impl fmt::Debug for Intake {
@@ -74,26 +88,41 @@ impl Intake {
         let mut state = self.0.lock();
         let stream = state.last_stream;
         state.unstarted_requests += 1;
-        state.slack_by_stream.entry(stream).or_default();
+        state.unread.entry(stream).or_default();
         let intake = self.clone();
         (UnstartedRequest(self.clone()), RequestBody { body, stream, intake })
     }
 }
 
 impl IntakeState {
-    fn add_slack(&mut self, stream: u32, bytes: usize) {
+    /// `start` is where its payload begins in the connection.
+    fn add_frame(&mut self, stream: u32, start: u64, length: usize, padding_bytes: usize) {
         // HTTP/2 discards the frames of other streams.
-        if let Some(slack) = self.slack_by_stream.get_mut(&stream) {
-            *slack += bytes;
-            self.slack_bytes += bytes;
-        }
+        let Some(unread) = self.unread.get_mut(&stream) else {
+            return;
+        };
+        let gap = if unread.slack.is_empty() {
+            self.slack_bytes += MAX_KEPT_BUFFER_BYTES;
+            0
+        } else {
+            start.saturating_sub(unread.end).min(MAX_KEPT_BUFFER_BYTES as u64) as usize
+        };
+        let slack = gap + padding_bytes + QUEUED_FRAME_BYTES;
+        unread.slack.push_back(slack);
+        unread.end = start + length as u64;
+        self.slack_bytes += slack;
+        self.received_bytes = self.received_bytes.saturating_add(QUEUED_FRAME_BYTES);
     }
 
-    fn release_slack(&mut self, stream: u32, bytes: usize) {
-        if let Some(slack) = self.slack_by_stream.get_mut(&stream) {
-            let bytes = bytes.min(*slack);
-            *slack -= bytes;
-            self.slack_bytes -= bytes;
+    /// Releases the oldest frames of a stream.
+    fn release_frames(&mut self, stream: u32, count: usize) {
+        if let Some(unread) = self.unread.get_mut(&stream).filter(|unread| !unread.slack.is_empty()) {
+            let count = count.min(unread.slack.len());
+            self.slack_bytes -= unread.slack.drain(..count).sum::<usize>();
+            if unread.slack.is_empty() {
+                self.slack_bytes -= MAX_KEPT_BUFFER_BYTES;
+                unread.slack.shrink_to(8);
+            }
         }
         // If this is refused, the next read asks again and reports it.
         self.update_charge();
@@ -143,9 +172,9 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let next = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &next
-            && let Some(data) = frame.data_ref()
+            && frame.data_ref().is_some_and(|data| !data.is_empty())
         {
-            self.intake.0.lock().release_slack(self.stream, slack_of(data.len()));
+            self.intake.0.lock().release_frames(self.stream, 1);
         }
         Poll::Ready(next)
     }
@@ -162,15 +191,8 @@ impl Body for RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let mut state = self.intake.0.lock();
-        state.release_slack(self.stream, usize::MAX);
-        state.slack_by_stream.remove(&self.stream);
-    }
-}
-
-fn slack_of(content_bytes: usize) -> usize {
-    match content_bytes {
-        0 => 0,
-        _ => BUFFER_BYTES.saturating_sub(content_bytes),
+        state.release_frames(self.stream, usize::MAX);
+        state.unread.remove(&self.stream);
     }
 }
 
@@ -178,6 +200,8 @@ fn slack_of(content_bytes: usize) -> usize {
 #[derive(Default)]
 struct FrameScanner {
     has_begun: bool,
+    /// Where in the connection the current frame ends.
+    frame_end: u64,
     /// What has arrived of the next frame's header.
     header: Vec<u8>,
     remaining_payload_bytes: usize,
@@ -219,13 +243,15 @@ impl FrameScanner {
         let [high, middle, low, kind, flags, stream @ ..] = header;
         let length = (usize::from(high) << 16) | (usize::from(middle) << 8) | usize::from(low);
         let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+        let start = self.frame_end + FRAME_HEADER_BYTES as u64;
+        self.frame_end = start + length as u64;
         self.remaining_payload_bytes = length;
         self.has_fields = matches!(kind, HEADERS | CONTINUATION);
         match kind {
             HEADERS => state.last_stream = stream,
-            // The length of its content is not known here, and reading it must not release more than this adds.
-            DATA if flags & PADDED_FLAG != 0 => state.add_slack(stream, BUFFER_BYTES),
-            DATA => state.add_slack(stream, slack_of(length)),
+            // One that has only padding is never read, so its stream stays charged for one frame too many.
+            DATA if flags & PADDED_FLAG != 0 => state.add_frame(stream, start, length, MAX_PADDING_BYTES),
+            DATA if length > 0 => state.add_frame(stream, start, length, 0),
             _ => {}
         }
     }

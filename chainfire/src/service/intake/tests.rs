@@ -77,20 +77,20 @@ async fn small_frames_close_a_connection_only_if_they_are_unread_and_far_apart()
     let small = |stream: u32| frame(DATA, 0, stream, b"x");
     let far_apart = |stream: u32| [small(stream), frame(UNKNOWN, 0, 0, &[0; 16_000])].concat();
 
-    // Stream 5 gets frames that are close together, and is dropped with them. Stream 1 is read.
-    client.write_all(&small(5).repeat(500)).await.unwrap();
-    for round in 0..100 {
+    // Stream 5 gets frames that are close together, and never reads them. Stream 1 is read.
+    client.write_all(&small(5).repeat(300)).await.unwrap();
+    for _ in 0..100 {
         client.write_all(&far_apart(1)).await.unwrap();
         let data = timeout(SOON, bodies[0].next()).await.unwrap().unwrap().unwrap();
         assert_eq!(data.len(), 1);
-        if round == 0 {
-            bodies.truncate(2);
-        }
     }
+    bodies.truncate(2);
 
+    // Each of these frames can keep a buffer that has grown to four frames.
+    let in_own_buffer = [far_apart(3), frame(UNKNOWN, 0, 0, &[0; 16_000]).repeat(3)].concat();
     let closed = async {
         // Both fail if the server resets the connection.
-        let _ = client.write_all(&far_apart(3).repeat(100)).await;
+        let _ = client.write_all(&in_own_buffer.repeat(8)).await;
         let _ = client.read_to_end(&mut Vec::new()).await;
     };
     timeout(SOON, closed).await.unwrap();
