@@ -9,7 +9,6 @@ mod map;
 pub mod overlap;
 
 use std::io;
-use std::ops::Range;
 use std::path::PathBuf;
 
 pub use plasmavmc_backup_protocol::BLOCK_BYTES;
@@ -18,7 +17,7 @@ use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 
-use blocks::BlockSet;
+pub use blocks::BlockSet;
 use map::{Extent, RangeWindow};
 use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{LocalExport, ReplicaError};
@@ -126,23 +125,28 @@ impl DiskTools {
         Ok(DiskReader { export, path, blocks })
     }
 
-    /// Opens a disk to read the blocks that overlap these ranges of bytes.
-    pub async fn open_ranges(
+    /// Opens a disk to read the blocks that `list` finds, which gets its size in bytes.
+    pub async fn open_listed<E, F>(
         disk: &Disk,
         placed: &VmResources,
-        ranges: &[Range<u64>],
-    ) -> Result<DiskReader, ReplicaError> {
+        list: impl FnOnce(u64) -> F,
+    ) -> Result<DiskReader, E>
+    where
+        E: From<ReplicaError>,
+        F: Future<Output = Result<BlockSet, E>>,
+    {
         let disk = Disk {
             read_only: true,
             ..disk.clone()
         };
-        let path = placed.resolve_image("disk", &disk.location)?.0.to_owned();
+        let path = placed
+            .resolve_image("disk", &disk.location)
+            .map_err(ReplicaError::from)?
+            .0
+            .to_owned();
         let export = storage_daemon::export_locally(&disk, placed, false).await?;
-        let starts = |range: &Range<u64>| {
-            (range.start - range.start % BLOCK_BYTES..range.end.min(export.nbd.size_bytes))
-                .step_by(BLOCK_BYTES as usize)
-        };
-        let blocks = ranges.iter().flat_map(starts).collect();
+        let size_bytes = export.nbd.size_bytes;
+        let blocks = list(size_bytes).await?;
         Ok(DiskReader { export, path, blocks })
     }
 

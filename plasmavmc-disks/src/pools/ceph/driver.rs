@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use crate::content::{DiskReader, DiskTools, DiskWriter};
 use crate::pools::ceph::{Ceph, CephError};
+use futures::TryFutureExt;
 use plasmavmc_core::ceph::{MAX_ANCESTORS, should_flatten};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_kvm::argv::VmResources;
@@ -23,7 +24,7 @@ use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{Disk, FileKind, OperationId, VmId, Volume, is_file_of_vm, is_tag};
 
 use crate::pools::directory::DirectoryDriver;
-use crate::pools::driver::{PoolDriver, Result, Seal, VolumeInfo};
+use crate::pools::driver::{DriverError, PoolDriver, Result, Seal, VolumeInfo};
 
 #[derive(Debug)]
 pub struct CephDriver {
@@ -90,11 +91,13 @@ impl CephDriver {
     }
 
     async fn read_ranges(&self, disk: &Disk, resources: &VmResources, since: Option<&str>) -> Result<DiskReader> {
-        let ranges = self
-            .ceph
-            .changed_ranges(image_name(resources.disk_path(disk)?), disk.size_mb, since)
-            .await?;
-        Ok(DiskTools::open_ranges(disk, resources, &ranges).await?)
+        let image = image_name(resources.disk_path(disk)?);
+        let list = |size_bytes: u64| {
+            self.ceph
+                .changed_blocks(image, size_bytes, since)
+                .map_err(DriverError::from)
+        };
+        DiskTools::open_listed(disk, resources, list).await
     }
 }
 

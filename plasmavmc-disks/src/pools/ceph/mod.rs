@@ -2,10 +2,10 @@
 //!
 //! Must never: mistake a pool that cannot be reached for an image or an object that does not exist.
 
+mod diff;
 pub(crate) mod driver;
 
 use std::io::{self, Seek, Write};
-use std::ops::Range;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ use serde_json::Value;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::content::BlockSet;
 
 /// Longer than Ceph waits for the lock of a dead client.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -131,21 +133,14 @@ impl Ceph {
             .await
     }
 
-    async fn run_with(
+    async fn launch(
         &self,
         program: &'static str,
         tool: Tool,
         arguments: &[&str],
         input: Stdio,
-        output_limit: AnswerLimit,
-    ) -> Result<Vec<u8>, CephError> {
-        let is_bulk = program == "rbd"
-            && matches!(
-                arguments,
-                ["rm" | "resize" | "diff" | "du" | "flatten", ..] | ["snap", "purge", ..]
-            );
-        // The others fence clients, and decide whether the pool is offered.
-        let mut command = tool.urgent(!is_bulk).with_ceph(Some(&self.0)).command().await?;
+    ) -> Result<Child, CephError> {
+        let mut command = tool.with_ceph(Some(&self.0)).command().await?;
         command
             .current_dir("/")
             .arg("--conf")
@@ -159,10 +154,27 @@ impl Ceph {
             .stdin(input)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let child = command.launch().await.map_err(|error| match error.kind() {
+        command.launch().await.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => CephError::NotInstalled(program),
             _ => error.into(),
-        })?;
+        })
+    }
+
+    async fn run_with(
+        &self,
+        program: &'static str,
+        tool: Tool,
+        arguments: &[&str],
+        input: Stdio,
+        output_limit: AnswerLimit,
+    ) -> Result<Vec<u8>, CephError> {
+        let is_bulk = program == "rbd"
+            && matches!(
+                arguments,
+                ["rm" | "resize" | "du" | "flatten", ..] | ["snap", "purge", ..]
+            );
+        // The others fence clients, and decide whether the pool is offered.
+        let child = self.launch(program, tool.urgent(!is_bulk), arguments, input).await?;
         let limit = if is_bulk { BULK_TIMEOUT } else { COMMAND_TIMEOUT };
         let output = timeout(limit, collect_output(program, child, output_limit));
         // Killed, they would stay connected to the image for 30 s, and delay its VM. It does no harm if they end late.
@@ -227,18 +239,9 @@ impl Ceph {
     }
 
     async fn query<T: DeserializeOwned>(&self, program: &'static str, arguments: &[&str]) -> Result<T, CephError> {
-        self.query_with(program, arguments, JSON_LIMIT).await
-    }
-
-    async fn query_with<T: DeserializeOwned>(
-        &self,
-        program: &'static str,
-        arguments: &[&str],
-        limit: AnswerLimit,
-    ) -> Result<T, CephError> {
         let arguments = [arguments, &["--format", "json"]].concat();
         let output = self
-            .run_with(program, Tool::job(program), &arguments, Stdio::null(), limit)
+            .run_with(program, Tool::job(program), &arguments, Stdio::null(), JSON_LIMIT)
             .await?;
         Ok(serde_json::from_slice(&output)?)
     }
@@ -397,22 +400,32 @@ impl Ceph {
     }
 
     /// Where an image or a snapshot has data, or differs from an earlier snapshot of the same image.
-    pub async fn changed_ranges(
+    pub async fn changed_blocks(
         &self,
         image: &str,
-        size_mb: u64,
+        size_bytes: u64,
         since: Option<&str>,
-    ) -> Result<Vec<Range<u64>>, CephError> {
-        #[derive(Deserialize)]
-        struct Extent {
-            offset: u64,
-            length: u64,
-        }
-        let mut arguments = vec!["diff", image, "--whole-object"];
+    ) -> Result<BlockSet, CephError> {
+        let mut arguments = vec!["diff", image, "--whole-object", "--format", "json"];
         arguments.extend(since.into_iter().flat_map(|since| ["--from-snap", since]));
-        let extents: Vec<Extent> = self.query_with("rbd", &arguments, diff_limit(size_mb)).await?;
-        let ranges = extents.iter().map(|it| it.offset..it.offset.saturating_add(it.length));
-        Ok(without_overlaps(ranges.collect()))
+        let mut child = self.launch("rbd", Tool::job("rbd"), &arguments, Stdio::null()).await?;
+        let pipes = child.stdout.take().zip(child.stderr.take());
+        let (stdout, stderr) = pipes.ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
+        let read = async {
+            let (blocks, log) = tokio::try_join!(
+                diff::read_blocks(BufReader::new(stdout), size_bytes),
+                read_log(BufReader::new(stderr))
+            )?;
+            Ok::<_, io::Error>((blocks, log, child.wait().await?))
+        };
+        let read = timeout(BULK_TIMEOUT, read).await.map_err(|_| CephError::Unreachable)?;
+        let (blocks, log, status) =
+            read.map_err(|error| CephError::Failed(format!("cannot read what rbd prints: {error}")))?;
+        let command = format!("rbd {}", arguments.join(" "));
+        if !status.success() {
+            return Err(self.classify(&command, "use the pool", &String::from_utf8_lossy(&log)));
+        }
+        blocks.ok_or_else(|| CephError::Failed(format!("`{command}` has printed an incomplete list")))
     }
 
     /// The addresses of the clients that have an image open. One that is silent for 30 s is left out.
@@ -560,25 +573,6 @@ async fn read_log(mut input: impl AsyncBufRead + Unpin) -> io::Result<Vec<u8>> {
     }
 }
 
-/// An image has one extent for each of its objects, which have 4 MiB unless Ceph is configured otherwise.
-fn diff_limit(size_mb: u64) -> AnswerLimit {
-    let extents = (size_mb / 4) as usize + 250_000;
-    AnswerLimit::new(extents * 72, extents * 4)
-}
-
-/// So that a short answer cannot name all blocks of a disk again and again.
-fn without_overlaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    ranges.sort_unstable_by_key(|range| range.start);
-    ranges.dedup_by(|next, last| {
-        let overlaps = next.start <= last.end;
-        if overlaps {
-            last.end = last.end.max(next.end);
-        }
-        overlaps
-    });
-    ranges
-}
-
 fn addresses(clients: &Value) -> Vec<String> {
     let clients = clients.as_array().into_iter().flatten();
     clients
@@ -618,18 +612,5 @@ mod tests {
         assert!(output.status.success() && output.stdout == b"done");
         assert!(output.stderr.starts_with(b"first") && output.stderr.ends_with(b"last"));
         assert_eq!(output.stderr.len(), 2 * LOG_PART_BYTES);
-    }
-
-    #[test]
-    fn the_limit_of_a_diff_admits_every_object_of_the_largest_disk() {
-        let size_mb: u64 = 256 << 20;
-        let extent = format!(r#"{{"offset":{},"length":4194304,"exists":"false"}},"#, size_mb << 20);
-        let (limit, extents) = (diff_limit(size_mb), (size_mb / 4) as usize);
-        assert!(limit.bytes > extents * extent.len() && limit.values > extents * 4);
-    }
-
-    #[test]
-    fn no_byte_of_a_diff_is_listed_twice() {
-        assert_eq!(without_overlaps(vec![20..30, 0..9, 2..4, 0..9, 8..12]), [0..12, 20..30]);
     }
 }
