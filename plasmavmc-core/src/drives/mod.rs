@@ -5,6 +5,7 @@ mod smart;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{HostId, PoolName};
+use serde::{Deserialize, Serialize};
 
 use crate::replicas::{ReplicaSet, join_with_and};
 use crate::view::ClusterView;
@@ -52,7 +53,7 @@ impl DriveProblem {
 }
 
 /// The errors of a drive. Those of its first answer may be years old, and do not count.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorCount {
     errors: Option<u64>,
     grown_at_ms: Option<u64>,

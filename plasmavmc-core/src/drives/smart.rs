@@ -1,5 +1,6 @@
 //! What the JSON of `smartctl` says about a drive: NVMe, SATA or SAS.
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// From this wear on, there is just time to get another SSD.
@@ -19,7 +20,8 @@ const LIFE_LEFT: [(u64, &str); 5] = [
     (233, "Media_Wearout_Indicator"),
 ];
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Health {
     /// The drive's own verdict.
     pub is_failing: bool,

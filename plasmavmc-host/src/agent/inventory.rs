@@ -124,7 +124,7 @@ impl InventoryCollector {
     ) -> Self {
         let (ports, port_prober) = ports::start(host, provisioner.cache.clone(), &provisioner.config, stop.clone());
         let (problems, drives) = watch::channel(Vec::new());
-        let watcher = DriveWatcher::new(provisioner.pools().clone());
+        let watcher = DriveWatcher::new(provisioner.pools().clone(), &provisioner.config.state_dir);
         Self {
             drives,
             _drive_watcher: AbortOnDropHandle::new(plasmavmc_store::task::spawn(watcher.run(problems))),

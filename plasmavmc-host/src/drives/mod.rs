@@ -1,22 +1,28 @@
 //! Watches the drives of this host through `smartctl`, where that is installed.
 //!
-//! Must never: wake a drive that sleeps; forget a problem because a drive no longer answers.
+//! Must never: wake a drive that sleeps; forget a problem because a drive no longer answers, or because the server
+//! restarts.
 
 mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_core::drives::{DriveProblem, ErrorCount, Health};
 use plasmavmc_disks::pools::Pools;
+use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::PoolName;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::program;
 pub use layout::{BlockDevice, list_drives};
 
+/// In the directory of the server.
+const MEMORY_FILE: &str = "drives.json";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1800);
 /// A dying drive is slow to answer.
 const SMARTCTL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,8 +54,10 @@ pub async fn read_smart(path: &str, timeout: Duration) -> io::Result<Smart> {
     })
 }
 
-pub struct DriveWatcher {
-    pools: Pools,
+/// What earlier checks have found.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Memory {
     /// By the id of the drive, as the next one.
     errors: BTreeMap<String, ErrorCount>,
     /// The last answer of each drive that has ever given one.
@@ -60,19 +68,53 @@ pub struct DriveWatcher {
     troubled: BTreeSet<String>,
 }
 
+impl Memory {
+    fn load(file: &Path) -> io::Result<Self> {
+        let Some(bytes) = if_exists(pool_fs::read(file))? else {
+            return Ok(Self::default());
+        };
+        let mut memory: Self = serde_json::from_slice(&bytes)?;
+        // A drive without a serial number goes by its path, which a reboot may give to another one.
+        let is_lasting = |id: &String| !id.starts_with("/dev/");
+        memory.errors.retain(|id, _| is_lasting(id));
+        memory.answers.retain(|id, _| is_lasting(id));
+        memory.pool_drives.retain(|id, _| is_lasting(id));
+        memory.troubled.retain(is_lasting);
+        Ok(memory)
+    }
+
+    fn store(&self, file: &Path) -> io::Result<()> {
+        let next = file.with_extension("new");
+        if_exists(pool_fs::remove_file(&next))?;
+        let mut written = pool_fs::create_new(&next, 0o600)?;
+        written.write_all(&serde_json::to_vec(self)?)?;
+        written.sync_all()?;
+        pool_fs::rename(&next, file)
+    }
+}
+
+pub struct DriveWatcher {
+    pools: Pools,
+    file: PathBuf,
+    memory: Memory,
+    /// What the file has. `None`: it was not read yet.
+    stored: Option<Memory>,
+}
+
 impl DriveWatcher {
-    pub fn new(pools: Pools) -> Self {
+    pub fn new(pools: Pools, state_dir: &Path) -> Self {
         Self {
             pools,
-            errors: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            pool_drives: BTreeMap::new(),
-            troubled: BTreeSet::new(),
+            file: state_dir.join(MEMORY_FILE),
+            memory: Memory::default(),
+            stored: None,
         }
     }
 
     pub async fn run(mut self, problems: watch::Sender<Vec<DriveProblem>>) {
+        let mut pools = self.pools.subscribe();
         loop {
+            let checked = Vec::from_iter(pools.borrow().keys().cloned());
             match self.check().await {
                 Ok(found) => drop(problems.send_replace(found)),
                 Err(error) => problems.send_modify(|known| {
@@ -83,7 +125,36 @@ impl DriveWatcher {
                     }));
                 }),
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            // The pools of the cluster are connected only after the server has started.
+            let has_changed = pools.wait_for(|now| !now.keys().eq(checked.iter()));
+            drop(tokio::time::timeout(CHECK_INTERVAL, has_changed).await);
+        }
+    }
+
+    /// Reads the file at the first call, and later writes what has changed.
+    async fn sync_memory(&mut self) -> Option<DriveProblem> {
+        let synced = if self.stored.is_none() {
+            let loaded = pool_fs::run(&self.file, |file| Memory::load(&file)).await;
+            loaded.map(|memory| self.memory = memory)
+        } else if self.stored.as_ref() != Some(&self.memory) {
+            let memory = self.memory.clone();
+            pool_fs::run(&self.file, move |file| memory.store(&file)).await
+        } else {
+            Ok(())
+        };
+        match synced {
+            Ok(()) => {
+                self.stored = Some(self.memory.clone());
+                None
+            }
+            Err(error) => Some(DriveProblem {
+                text: format!(
+                    "it cannot keep the state of its drives in {}: {error}",
+                    self.file.display()
+                ),
+                remedy: "Check that file system, or delete the file if it is damaged",
+                pools: BTreeSet::new(),
+            }),
         }
     }
 
@@ -102,51 +173,61 @@ impl DriveWatcher {
             }
         }
         let drives = list_drives().await?;
+        // What fails here is tried again below, and reported there.
+        drop(self.sync_memory().await);
         let mut found = self.vanished(&drives);
         for drive in drives {
             let held = file_systems.iter().filter(|(_, it)| drive.holds(it));
             let pools = BTreeSet::from_iter(held.map(|(pool, _)| pool.clone()));
-            self.pool_drives.insert(drive.id(), (drive.describe(), pools.clone()));
-            self.troubled.remove(&drive.id());
+            self.memory
+                .pool_drives
+                .insert(drive.id(), (drive.describe(), pools.clone()));
+            self.memory.troubled.remove(&drive.id());
             if let Some((text, remedy)) = self.check_drive(&drive).await {
-                self.troubled.insert(drive.id());
+                self.memory.troubled.insert(drive.id());
                 let text = format!("drive {} {text}{}", drive.describe(), unknown.concat());
                 found.push(DriveProblem { text, remedy, pools });
             }
         }
+        found.extend(self.sync_memory().await);
         Ok(found)
     }
 
     /// The kernel drops a dead drive, and a pool on a mirror goes on without it.
     fn vanished(&mut self, drives: &[layout::BlockDevice]) -> Vec<DriveProblem> {
-        self.pool_drives.retain(|id, (_, pools)| {
+        let Memory {
+            pool_drives, troubled, ..
+        } = &mut self.memory;
+        pool_drives.retain(|id, (_, pools)| !pools.is_empty() || troubled.contains(id));
+        let mut found = Vec::new();
+        for (id, (name, pools)) in pool_drives.iter() {
+            let mut pools = pools.clone();
             pools.retain(|pool| self.pools.directory(pool).is_some());
-            !pools.is_empty() || self.troubled.contains(id)
-        });
-        let gone = self
-            .pool_drives
-            .iter()
-            .filter(|(id, _)| drives.iter().all(|it| it.id() != **id));
-        let problem = |(_, (name, pools)): (_, &(String, BTreeSet<PoolName>))| DriveProblem {
-            text: format!("drive {name} has vanished"),
-            remedy: "Check the drive and its cable. If you have replaced it, restart the server of this host",
-            pools: pools.clone(),
-        };
-        gone.map(problem).collect()
+            if (!pools.is_empty() || troubled.contains(id)) && drives.iter().all(|it| it.id() != *id) {
+                found.push(DriveProblem {
+                    text: format!("drive {name} has vanished"),
+                    remedy: "Check the drive and its cable. If you have replaced it, delete drives.json in the \
+                             directory of this host's server, and restart the server",
+                    pools,
+                });
+            }
+        }
+        found
     }
 
     async fn check_drive(&mut self, drive: &layout::BlockDevice) -> Option<(String, &'static str)> {
         match read_smart(&drive.path, SMARTCTL_TIMEOUT).await {
-            Ok(Smart::Health(health)) => drop(self.answers.insert(drive.id(), health)),
+            Ok(Smart::Health(health)) => drop(self.memory.answers.insert(drive.id(), health)),
             Ok(Smart::Asleep) => {}
-            Ok(Smart::Absent) if !self.answers.contains_key(&drive.id()) => {}
+            Ok(Smart::Absent) if !self.memory.answers.contains_key(&drive.id()) => {}
             Ok(Smart::Absent) | Err(_) => {
                 return Some(("does not answer smartctl".to_owned(), "Check the drive and its cable"));
             }
         }
-        let health = self.answers.get(&drive.id())?;
+        let health = self.memory.answers.get(&drive.id())?;
         health.problem(
-            self.errors
+            self.memory
+                .errors
                 .entry(drive.id())
                 .or_default()
                 .update(health.errors, wall_ms()),
@@ -158,16 +239,20 @@ impl DriveWatcher {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_drive_that_has_held_a_pool_or_was_failing_is_missed() {
-        let (state, name) = (std::path::Path::new("/nowhere"), PoolName::new("ssd").unwrap());
+    #[tokio::test]
+    async fn a_drive_that_has_held_a_pool_or_was_failing_is_missed_also_after_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let (state, name) = (directory.path(), PoolName::new("ssd").unwrap());
         let pool = plasmavmc_disks::pools::LocalPool {
             directory: state.join("ssd"),
             is_shared: false,
             ceph: None,
         };
-        let mut watcher = DriveWatcher::new(Pools::new([(name.clone(), pool)].into(), state));
-        watcher.troubled.insert("dying".to_owned());
+        let pools = Pools::new([(name.clone(), pool)].into(), state);
+        let mut watcher = DriveWatcher::new(pools.clone(), state);
+        assert_eq!(watcher.sync_memory().await, None);
+        assert!(!watcher.memory.errors.entry("left".to_owned()).or_default().update(1, 0));
+        watcher.memory.troubled.insert("dying".to_owned());
         for (id, pools) in [
             ("mirror", vec![name.clone()]),
             ("left", vec![name]),
@@ -175,9 +260,14 @@ mod tests {
             ("dying", vec![]),
         ] {
             watcher
+                .memory
                 .pool_drives
                 .insert(id.to_owned(), (id.to_owned(), pools.into_iter().collect()));
         }
+        assert_eq!(watcher.sync_memory().await, None);
+        let mut watcher = DriveWatcher::new(pools, state);
+        assert_eq!(watcher.sync_memory().await, None);
+        assert!(watcher.memory.errors.get_mut("left").unwrap().update(2, 1));
         let left = serde_json::from_value(serde_json::json!({"serial": "left"})).unwrap();
         let texts = Vec::from_iter(watcher.vanished(&[left]).into_iter().map(|it| it.text));
         assert_eq!(texts, ["drive dying has vanished", "drive mirror has vanished"]);
