@@ -17,7 +17,7 @@ mod power;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{HaPolicy, HostId, Operation, Task, VmId};
+use plasmavmc_types::{HaPolicy, HostId, Operation, OperationState, Task, VmId};
 
 use crate::failover::ha::MIN_VOTERS;
 use crate::failover::protection::{self, CapacityShortfall};
@@ -32,6 +32,8 @@ pub use history::History;
 
 /// An operation that has bytes left to transfer counts as stalled if it reports nothing for this long.
 const STALLED_AFTER_MS: u64 = 30 * 60_000;
+/// The same for a step that shows no total, such as a prune. It may be silent for hours although it works.
+const SILENT_STEP_HOURS: u64 = 6;
 
 /// What the store does not contain, because only a call to a member shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -112,16 +114,21 @@ fn is_open(view: &ClusterView, key: &str) -> bool {
     view.alerts.values().any(|alerts| alerts.value.open.contains_key(key))
 }
 
-/// A step that counts no bytes may be silent for hours. A lifecycle operation has a short deadline, and a workflow only
-/// waits for others.
+/// A lifecycle operation has a short deadline, and a workflow only waits for others.
 fn stall_problem(operation: &Operation, now_ms: u64) -> Option<(String, Problem)> {
-    let is_transferring = !matches!(operation.task, Task::Lifecycle { .. } | Task::Workflow(_))
-        && operation.progress.done_bytes < operation.progress.total_bytes;
-    if !is_transferring || now_ms.saturating_sub(operation.updated_at_ms) < STALLED_AFTER_MS {
+    let is_transferring = operation.progress.done_bytes < operation.progress.total_bytes;
+    let silent_ms = now_ms.saturating_sub(operation.updated_at_ms);
+    if matches!(operation.task, Task::Lifecycle { .. } | Task::Workflow(_)) || silent_ms < STALLED_AFTER_MS {
         return None;
     }
     let (id, title, delay) = (operation.id, operation.title(), format_duration(STALLED_AFTER_MS));
-    let text = format!("the {title} has made no progress for more than {delay}");
+    let text = if is_transferring {
+        format!("the {title} has made no progress for more than {delay}")
+    } else if operation.state == OperationState::Running && silent_ms >= SILENT_STEP_HOURS * 3_600_000 {
+        format!("the {title} has reported no progress for more than {SILENT_STEP_HOURS} hours, and may be stuck")
+    } else {
+        return None;
+    };
     let remedy = format!("Check the storage and the network that it uses, or cancel operation {id}");
     let problem = Problem::needs_person(Cause::Reported, text, remedy)
         .about(operation.vm().map_or(Subject::Cluster, Subject::Vm), Goal::Other)

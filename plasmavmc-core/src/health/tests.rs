@@ -647,5 +647,10 @@ fn an_operation_that_stops_in_the_middle_of_a_transfer_is_an_alert() {
     );
     assert_eq!(alerts(OperationState::Running, 8, STALLED_AFTER_MS - 1), [""; 0]);
     assert_eq!(alerts(OperationState::Running, 0, STALLED_AFTER_MS), [""; 0]);
+    let sent = alerts(OperationState::Running, 0, SILENT_STEP_HOURS * 3_600_000);
+    assert!(
+        matches!(&sent[..], [only] if only.contains("more than 6 hours")),
+        "{sent:?}"
+    );
     assert_eq!(alerts(OperationState::Cancelled, 8, STALLED_AFTER_MS), [""; 0]);
 }
