@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::health::{self, Cause, Goal, History, Kind, Probes, Problem, Subject};
+use plasmavmc_core::health::{self, Cause, Goal, History, Kind, Probes, Problem, Subject, UsedDelay};
 use plasmavmc_core::problem::BySubject;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::{self, HostState};
@@ -50,6 +50,16 @@ impl Health {
             true => probes.unreachable.remove(&host),
             false => probes.unreachable.insert(host),
         };
+    }
+
+    /// See [`History::used_delays`].
+    pub fn used_delays(&self) -> BySubject<UsedDelay> {
+        self.history.lock().used_delays(millis(self.began.elapsed()))
+    }
+
+    /// See [`History::inherit`].
+    pub fn inherit_delays(&self, used: BySubject<UsedDelay>) {
+        self.history.lock().inherit(used);
     }
 
     /// Records whether a read has found a quorum. Without one the view may be outdated, so the history is then dropped.

@@ -3,6 +3,7 @@
 //!
 //! A message is sent before it is stored. So it may arrive twice.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,10 @@ use chainfire::kv::Consistency;
 use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver, send_heartbeat};
 use plasmavmc_api::{Member, health};
 use plasmavmc_core::alerts::due_alerts;
+use plasmavmc_core::health::UsedDelay;
+use plasmavmc_core::problem::BySubject;
 use plasmavmc_core::view::Stored;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::{Alerts, Entry, Key, SingletonId, Transaction, commit, kv_key};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,12 +31,18 @@ const QUORUM_LOSS_THRESHOLD: Duration = Duration::from_secs(60);
 pub struct Alerter {
     member: Arc<Member>,
     leadership: watch::Receiver<bool>,
+    /// It has how much of their delays the problems have used up.
+    delays_file: PathBuf,
 }
 
 impl Alerter {
-    pub fn new(member: &Arc<Member>, leadership: watch::Receiver<bool>) -> Self {
+    pub fn new(member: &Arc<Member>, leadership: watch::Receiver<bool>, state_dir: &Path) -> Self {
         let member = Arc::clone(member);
-        Self { member, leadership }
+        Self {
+            member,
+            leadership,
+            delays_file: state_dir.join("alert-delays.json"),
+        }
     }
 
     /// Runs until it is dropped.
@@ -101,6 +111,10 @@ impl Alerter {
     /// Keeps the history of the problems on every server, so that each knows since when they last.
     async fn observe(&self) {
         let mut clocks_read_at: Option<Instant> = None;
+        // Without the file, the delays only begin again.
+        let bytes = pool_fs::run(&self.delays_file, std::fs::read).await.unwrap_or_default();
+        let mut stored: BySubject<UsedDelay> = serde_json::from_slice(&bytes).unwrap_or_default();
+        self.member.health.inherit_delays(stored.clone());
         loop {
             sleep(OBSERVE_INTERVAL).await;
             let reads_clocks = clocks_read_at.is_none_or(|at| at.elapsed() >= CLOCK_CHECK_INTERVAL);
@@ -112,6 +126,14 @@ impl Alerter {
             self.member.health.record_quorum(has_quorum);
             if has_quorum {
                 drop(health::problems(&self.member));
+            }
+            let used = self.member.health.used_delays();
+            if used != stored {
+                stored = used.clone();
+                let write = move |file: PathBuf| std::fs::write(file, serde_json::to_vec(&used)?);
+                if let Err(error) = pool_fs::run(&self.delays_file, write).await {
+                    tracing::warn!(%error, "the delays of alerts will begin again if this server restarts");
+                }
             }
         }
     }

@@ -259,7 +259,7 @@ impl MemberStarter {
         leadership: &watch::Receiver<bool>,
         stop: &CancellationToken,
     ) {
-        let alerter = Alerter::new(member, leadership.clone());
+        let alerter = Alerter::new(member, leadership.clone(), &self.config.directories.state);
         task::spawn(stop.clone().run_until_cancelled_owned(alerter.run()));
         let certificate = CertificateTasks {
             member: Arc::clone(member),
