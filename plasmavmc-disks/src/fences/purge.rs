@@ -1,17 +1,21 @@
-//! Removes from Ceph what is left of a VM that the cluster has forgotten.
+//! Removes from Ceph what is left of a VM that the cluster has forgotten, and of deleted volumes.
 //!
 //! Must never: remove what a restore has written since. It uses the same id, and so the same names.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use plasmavmc_core::pools::is_vm_id_in_use;
+use plasmavmc_core::pools::{is_caretaker, is_vm_id_in_use};
 use plasmavmc_store::StoreError;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{PoolName, VmId, is_file_of_vm};
 
 use crate::context::{DiskContext, StorageError};
 use crate::pools::ceph::CephError;
-use crate::pools::ceph::driver::firmware_object;
+use crate::pools::ceph::driver::{DISCARDED_PREFIX, firmware_object};
 use crate::pools::identity::PoolError;
+
+const DISCARD_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum PurgeError {
@@ -46,6 +50,36 @@ impl DiskContext {
             }
         }
         Ok(())
+    }
+
+    /// Frees the space of deleted volumes whose removal was interrupted. Runs until it is dropped.
+    pub(crate) async fn remove_discarded_images(&self) {
+        let mut reported = BTreeSet::new();
+        loop {
+            tokio::time::sleep(DISCARD_INTERVAL).await;
+            let mut pools: Vec<PoolName> = self.pools.locations().map(|(pool, _)| pool).collect();
+            pools.retain(|pool| self.cache.read(|view| is_caretaker(view, pool, self.host)));
+            for pool in pools {
+                let Some(ceph) = self.pools.ceph(&pool) else { continue };
+                // The state of the pool shows why it cannot be listed.
+                let mut images = ceph.images().await.unwrap_or_default();
+                images.retain(|image| image.starts_with(DISCARDED_PREFIX));
+                for image in images {
+                    let why = match ceph.remove(&image).await {
+                        // The first removal has it open until it ends.
+                        Ok(()) | Err(CephError::InUse(_)) => continue,
+                        Err(error) => error_chain(&error),
+                    };
+                    let text = format!(
+                        "could not free the space of a deleted volume in pool {pool} ({why}). It tries again. You can \
+                         also remove the image {image} with `rbd rm`"
+                    );
+                    if reported.insert(image) {
+                        self.report_leftover(&text).await;
+                    }
+                }
+            }
+        }
     }
 
     async fn check_id_unused(&self, vm: VmId) -> Result<(), PurgeError> {

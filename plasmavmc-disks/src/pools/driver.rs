@@ -97,6 +97,10 @@ pub trait PoolDriver: std::fmt::Debug + Send + Sync {
     async fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Removes a volume with its seals.
     async fn remove(&self, volume: &Path) -> Result<()>;
+    /// The same, but it ends soon whatever the size of the volume. The space may become free later.
+    async fn discard(&self, volume: &Path) -> Result<()> {
+        self.remove(volume).await
+    }
     /// Removes everything that belongs to a VM.
     async fn remove_vm(&self, vm: VmId) -> Result<()>;
 

@@ -126,7 +126,7 @@ impl PoolVolumes {
         let path = location.directory.join(name);
         let driver = self.drivers.for_pool(pool)?;
         self.run_in_pool(location, async {
-            driver.remove(&path).await?;
+            driver.discard(&path).await?;
             let is_disk =
                 |other: &VolumeInfo| other.vm == vm && (other.aside_name.is_some() || !other.volume.is_uefi_vars());
             if with_rest && !driver.list_quickly().await?.iter().any(is_disk) {

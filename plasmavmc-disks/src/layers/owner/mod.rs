@@ -88,6 +88,7 @@ impl DiskManager {
             self.flush_firmware_changes(),
             self.run_live_restores(),
             self.context.revoke_nfs_locks(),
+            self.context.remove_discarded_images(),
             Arc::clone(&self.context).maintain_fences()
         );
     }

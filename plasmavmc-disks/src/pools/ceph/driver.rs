@@ -4,6 +4,7 @@
 //!   VOLUME.VM@TAG          a seal
 //!   image-DIGEST@base      an image of the cluster
 //!   plasmavmc.VM           an object with the firmware state
+//!   plasmavmc.deleted-ID   a volume that was deleted, until its space is free
 //! ```
 //! A revert makes a clone instead of a rollback. That takes no time, and a host that has lost the VM cannot destroy
 //! anything by finishing it late. A clone with too many ancestors is flattened before it replaces the volume, while
@@ -11,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::content::{DiskReader, DiskTools, DiskWriter};
 use crate::pools::ceph::{Ceph, CephError};
@@ -25,6 +27,11 @@ use plasmavmc_types::{Disk, FileKind, OperationId, VmId, Volume, is_file_of_vm, 
 
 use crate::pools::directory::DirectoryDriver;
 use crate::pools::driver::{DriverError, PoolDriver, Result, Seal, VolumeInfo};
+
+/// No volume and no image of the cluster can have such a name.
+pub const DISCARDED_PREFIX: &str = "plasmavmc.deleted-";
+/// How long a caller waits for the space of a volume that it has deleted.
+const DISCARD_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct CephDriver {
@@ -205,6 +212,31 @@ impl PoolDriver for CephDriver {
         for image in self.generations(volume).await?.iter().rev() {
             self.ceph.remove(image).await?;
         }
+        Ok(())
+    }
+
+    async fn discard(&self, volume: &Path) -> Result<()> {
+        // A full pool makes a rename wait, but may allow a removal.
+        if self.ceph.is_full().await? {
+            return self.remove(volume).await;
+        }
+        let mut discarded = Vec::new();
+        for image in self.generations(volume).await?.iter().rev() {
+            let name = format!("{DISCARDED_PREFIX}{}", uuid::Uuid::new_v4().simple());
+            match self.ceph.rename(image, &name).await {
+                Ok(()) => discarded.push(name),
+                // An image that is half removed cannot be renamed.
+                Err(_) => self.ceph.remove(image).await?,
+            }
+        }
+        let ceph = self.ceph.clone();
+        let removal = tokio::spawn(async move {
+            for image in discarded {
+                // The caretaker of the pool tries again, and reports a failure.
+                let _ = ceph.remove(&image).await;
+            }
+        });
+        let _ = tokio::time::timeout(DISCARD_WAIT, removal).await;
         Ok(())
     }
 

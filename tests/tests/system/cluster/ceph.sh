@@ -91,6 +91,15 @@ images_and_space() {
     local half=half.$(</proc/sys/kernel/random/uuid); rbd create vms/$half --size 8M
     rados -p vms rm rbd_header.$(rbd info vms/$half | awk '$1 == "id:" { print $2 }')
     plasmavmc volume delete fast/$half --yes
+    # A deletion does not wait for a removal that takes long. Here a client delays that of a former image.
+    local slow=slow.$(</proc/sys/kernel/random/uuid); local former=$slow.former-1
+    rbd create vms/$slow --size 8M; rbd create vms/$former --size 8M
+    mkfifo hold; rbd watch vms/$former <>hold & local holder=$!
+    soon says watcher= rbd status vms/$former
+    plasmavmc volume delete fast/$slow --yes; refuses '' says slow rbd ls vms
+    echo >hold; wait $holder
+    # The caretaker finishes what a crash has interrupted.
+    rbd create vms/plasmavmc.deleted-1 --size 8M
 
     plasmavmc vm delete db --force --keep-disks
     create heir $(plasmavmc volume list --output json | grep -oP '"\K--disk [^"]*' | head -1)
