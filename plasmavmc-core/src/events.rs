@@ -92,6 +92,7 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         | Changed::ExposedPort(..)
         | Changed::DroppedImage(..)
         | Changed::KeptDisks(..)
+        | Changed::DeletedVm(..)
         | Changed::Environment(..)
         | Changed::Request(..)
         | Changed::Token(..)

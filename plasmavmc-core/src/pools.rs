@@ -356,6 +356,14 @@ pub fn is_vm_id_in_use(view: &ClusterView, vm: VmId) -> bool {
     view.vms.contains_key(&vm) || disk_operations(view, vm).next().is_some()
 }
 
+/// When a VM was deleted, if its files may be removed. That a VM is unknown proves nothing. Neither does a record from
+/// before a recovery of the cluster, which may have forgotten that the VM was restored since.
+pub fn deleted_at_ms(view: &ClusterView, vm: VmId) -> Option<u64> {
+    let deleted = view.deleted_vms.get(&vm)?.value;
+    let is_needed = is_vm_id_in_use(view, vm) || view.kept_disks.contains_key(&vm);
+    (deleted.recovery == view.settings().recovery.generation && !is_needed).then_some(deleted.at_ms)
+}
+
 /// Tells users about something that this host has failed to remove from a pool. `text` continues a sentence that
 /// begins with the host, and says what to do.
 pub fn leftover_decision(view: &ClusterView, host: HostId, text: &str, at_ms: u64) -> Decision {

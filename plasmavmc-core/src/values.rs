@@ -409,6 +409,14 @@ pub struct DroppedImage {
     pub unless_added_by: Option<OperationId>,
 }
 
+/// Records that a VM was deleted with its disks, for the hosts that have missed that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedVm {
+    pub at_ms: u64,
+    /// The [`QuorumRecovery::generation`] of the cluster at that time.
+    pub recovery: u32,
+}
+
 /// Records that the disks of a deleted VM were kept. Only the hosts know which of them still exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptDisks {

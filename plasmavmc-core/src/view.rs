@@ -18,8 +18,8 @@ use plasmavmc_types::{
 use crate::audit::AuditRecord;
 use crate::certificate_record::CertificateRecord;
 use crate::values::{
-    Alerts, CephClient, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, OidcConfig,
-    PoolRecord, RemoteStorage, RequestRecord, SingletonId, User,
+    Alerts, CephClient, ClusterConfig, DecisionId, DeletedVm, DroppedImage, JoinTokenRecord, KeptDisks, Login,
+    OidcConfig, PoolRecord, RemoteStorage, RequestRecord, SingletonId, User,
 };
 
 /// A value with the revision of its last change.
@@ -204,6 +204,7 @@ pub struct ClusterView {
     pub dropped_images: BTreeMap<ImageDigest, Stored<DroppedImage>>,
     /// By the id of the deleted VM.
     pub kept_disks: BTreeMap<VmId, Stored<KeptDisks>>,
+    pub deleted_vms: BTreeMap<VmId, Stored<DeletedVm>>,
     pub operations: BTreeMap<OperationId, Stored<Operation>>,
     pub decisions: BTreeMap<DecisionId, Stored<Decision>>,
     /// Idempotency records of executed calls.

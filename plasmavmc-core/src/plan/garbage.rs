@@ -1,5 +1,5 @@
-//! Garbage collection of finished operations, and of the records of dropped images and kept disks. Old requests and
-//! decisions are removed by the code that runs the plan, because a view does not contain all of them.
+//! Garbage collection of finished operations, and of the records of dropped images, kept disks and deleted VMs. Old
+//! requests and decisions are removed by the code that runs the plan, because a view does not contain all of them.
 
 use plasmavmc_types::{DiskTask, Operation, Task};
 
@@ -43,6 +43,9 @@ impl ControlPlanner<'_> {
         let kept = self.view.kept_disks.iter();
         let kept = kept.map(|(vm, record)| (record.value.at_ms, Key::KeptDisks(*vm), record.revision));
         garbage.extend(surplus_records(kept));
+        let deleted = self.view.deleted_vms.iter();
+        let deleted = deleted.map(|(vm, record)| (record.value.at_ms, Key::DeletedVm(*vm), record.revision));
+        garbage.extend(surplus_records(deleted));
         for batch in garbage.chunks(BATCH_SIZE) {
             let change = batch.iter().fold(Transaction::new(), |change, (_, part, revision)| {
                 change.expect(part.clone(), *revision).delete(part.clone())

@@ -6,7 +6,7 @@ use plasmavmc_types::{Code, Operation, OperationKind, OperationState, Reason, Vm
 
 use super::kept_disks::{reattach_hint, remaining_files_message};
 use super::{ControlActionKind, ControlPlanner};
-use crate::stored::{Entry, Key};
+use crate::stored::{DeletedVm, Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::conditions::{CREATING_DISKS, has};
@@ -37,6 +37,7 @@ impl<'a> ControlPlanner<'a> {
                 .expect_unchanged(Key::KeptDisks(id), self.view.kept_disks.get(&id))
                 .put(Entry::KeptDisks(id, kept.clone()));
         }
+        change = self.record_deletion(change, id, vm);
         let open = self.open_operations.get(&id).cloned().unwrap_or_default();
         for operation in open.into_iter().take(MAX_OPERATIONS_PER_TXN) {
             let (state, mut step) = deleted_vm_outcome(operation);
@@ -56,6 +57,23 @@ impl<'a> ControlPlanner<'a> {
         decision.evidence = self.vm_evidence(vm);
         self.push_action(ControlActionKind::Purge, Some(id), change.with_decision(decision));
     }
+
+    /// Lets hosts remove the files of the VM later. A VM that was restored may have the record of an earlier deletion.
+    fn record_deletion(&self, change: Transaction, id: VmId, vm: &VmView) -> Transaction {
+        let (key, earlier) = (Key::DeletedVm(id), self.view.deleted_vms.get(&id));
+        let gives_up_files = vm.record.as_ref().is_some_and(|record| {
+            record.value.deletes_disks() && (vm.replicas.is_some() || !record.value.spec().own_volumes().is_empty())
+        });
+        // A host that was removed as dead may join again, with newer data than the backup that has replaced its VM.
+        if !gives_up_files || is_host_removed(self.view, vm) {
+            return change.delete_if_unchanged(key, earlier);
+        }
+        let deleted = DeletedVm {
+            at_ms: self.now_ms,
+            recovery: self.view.settings().recovery.generation,
+        };
+        change.expect_unchanged(key, earlier).put(Entry::DeletedVm(id, deleted))
+    }
 }
 
 /// Whether nothing of the VM runs or can be started: a claim would fail because the placement is gone.
@@ -70,8 +88,8 @@ fn has_volumes(vm: &VmView) -> bool {
     deletes_disks && vm.has_volumes() || is_creating
 }
 
-/// Whether an online host still has to remove its replica. The files on other hosts remain, and are listed as volumes
-/// without a VM.
+/// Whether an online host still has to remove its replica. Other hosts remove theirs when they are back: see
+/// [`crate::pools::deleted_at_ms`].
 fn has_replicas(view: &ClusterView, vm: &VmView) -> bool {
     let hosts = vm.replicas.iter().flat_map(|copies| copies.value.replicas.keys());
     let mut sessions = hosts.filter_map(|host| view.hosts.get(host)?.session.as_ref());

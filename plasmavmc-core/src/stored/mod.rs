@@ -27,9 +27,10 @@ use table::{place, stored};
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::certificate_record::CertificateRecord;
 pub use crate::values::{
-    Alerts, ApiToken, CephClient, CephSource, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks,
-    KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, OidcConfig, OidcSubject, PlacementMode,
-    PoolRecord, QuorumRecovery, QuotaAmounts, RemoteStorage, RequestRecord, SingletonId, Totp, User, UserScope,
+    Alerts, ApiToken, CephClient, CephSource, ClusterConfig, DecisionId, DeletedVm, DroppedImage, JoinTokenRecord,
+    KeptDisks, KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, OidcConfig, OidcSubject,
+    PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RemoteStorage, RequestRecord, SingletonId, Totp, User,
+    UserScope,
 };
 
 stored! {
@@ -90,6 +91,8 @@ stored! {
     Oidc(SingletonId) = OidcConfig, "/oidc/", "", in oidc;
     /// The QEMUs that may write to the VM's disks on Ceph. It outlives the VM until they have ended.
     CephClients(VmId) = Vec<CephClient>, "/ceph-clients/", "", in ceph_clients;
+    /// A VM whose files the hosts remove.
+    DeletedVm(VmId) = DeletedVm, "/deleted-vms/", "", in deleted_vms;
 }
 
 impl Key {
@@ -132,6 +135,7 @@ impl Key {
             | Self::ExposedPort(_)
             | Self::DroppedImage(_)
             | Self::KeptDisks(_)
+            | Self::DeletedVm(_)
             | Self::Request(_)
             | Self::Decision(_)
             | Self::Login(_)

@@ -1,4 +1,5 @@
-//! Removes the files of dropped images, and what crashes and interrupted downloads and imports left behind.
+//! Removes the files of dropped images and deleted VMs, and what crashes and interrupted downloads and imports left
+//! behind.
 //!
 //! Before it removes a dropped image, the cleaner reads the headers of all disks in the pool, except those that are
 //! known to be raw.
@@ -9,15 +10,15 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use plasmavmc_core::pools::is_caretaker;
+use plasmavmc_core::pools::{deleted_at_ms, is_caretaker};
 use plasmavmc_core::vms::volumes::{raw_volume_files, unused_images};
 use plasmavmc_images::import::remove_leftovers;
 use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::failpoint;
-use plasmavmc_types::{FileKind, PoolName, ShortName, VmId};
+use plasmavmc_types::{FileKind, PoolName, ShortName, VmId, is_file_of_vm};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -115,14 +116,36 @@ impl ImageManager {
         let cleans = tokio::task::spawn_blocking(move || clean_pool(&directory, &unused, &raw, &cancel));
         let cleans = async {
             let cleaned = cleans.await?;
+            // Another cluster may use a shared directory, and have a VM with the same id from a backup.
+            let is_shared = self.deps.pools.shared().any(|(shared, _)| shared == *pool);
+            let swept = match is_shared {
+                true => Ok(()),
+                false => self.remove_files_of_deleted_vms(&location.directory).await,
+            };
             self.remove_orphaned_replica_meta(&location.directory)
                 .await
+                .and(swept)
                 .and(cleaned)
         };
         tokio::select! {
             _ = self.deps.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
             cleaned = cleans => cleaned,
         }
+    }
+
+    /// These stay if the host was offline when their VM was deleted, or if the pool was unavailable.
+    async fn remove_files_of_deleted_vms(&self, directory: &Path) -> io::Result<()> {
+        let deleted_at = |vm: VmId| self.deps.cache.read(|view| deleted_at_ms(view, vm));
+        for vm in pool_fs::run(directory, |directory| vms_with_files(&directory)).await? {
+            // The cache may lack a restore of the VM.
+            if deleted_at(vm).is_none() || self.store.catch_up().await.is_err() {
+                continue;
+            }
+            if let Some(at_ms) = deleted_at(vm).filter(|_| self.deps.cache.unreadable_count() == 0) {
+                pool_fs::run(directory, move |directory| remove_deleted_vm(&directory, vm, at_ms)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// A VM loses the metadata of its disks last, so a crash can leave that behind when no record leads to it any more.
@@ -136,6 +159,35 @@ impl ImageManager {
         }
         Ok(())
     }
+}
+
+fn vms_with_files(directory: &Path) -> io::Result<BTreeSet<VmId>> {
+    let mut found = BTreeSet::new();
+    for entry in pool_fs::read_dir(directory)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        found.extend(name.split('.').skip(1).filter_map(|part| part.parse::<VmId>().ok()));
+    }
+    Ok(found)
+}
+
+/// Removes nothing if a file was written after the deletion: it belongs to a restore, or a person has put it there.
+fn remove_deleted_vm(directory: &Path, vm: VmId, deleted_at_ms: u64) -> io::Result<()> {
+    let mut files = Vec::new();
+    for entry in pool_fs::read_dir(directory)? {
+        let entry = entry?;
+        if is_file_of_vm(&entry.file_name().to_string_lossy(), vm) {
+            if entry.metadata()?.modified()? > UNIX_EPOCH + Duration::from_millis(deleted_at_ms) {
+                return Ok(());
+            }
+            files.push(entry.path());
+        }
+    }
+    for file in files {
+        // This removes a plain file, too.
+        pool_fs::if_exists(pool_fs::remove_dir_all(&file))?;
+        tracing::info!(file = %file.display(), "removed a file of a deleted VM");
+    }
+    Ok(())
 }
 
 /// The VMs of which a pool has the metadata of a replica, and no other file.
@@ -243,6 +295,20 @@ mod tests {
         }
         std::fs::write(pool.path().join(format!("root.{whole}")), "").unwrap();
         assert_eq!(vms_with_only_replica_meta(pool.path()).unwrap(), BTreeSet::from([bare]));
+    }
+
+    #[test]
+    fn the_files_of_a_deleted_vm_go_unless_one_was_written_after_the_deletion() {
+        let pool = tempfile::tempdir().unwrap();
+        let [deleted, other] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
+        for (name, vm, written_s) in [("root", deleted, 1), ("data", deleted, 3), ("root", other, 1)] {
+            let file = std::fs::File::create(pool.path().join(format!("{name}.{vm}"))).unwrap();
+            file.set_modified(UNIX_EPOCH + Duration::from_secs(written_s)).unwrap();
+        }
+        remove_deleted_vm(pool.path(), deleted, 2000).unwrap();
+        assert_eq!(pool.path().read_dir().unwrap().count(), 3);
+        remove_deleted_vm(pool.path(), deleted, 4000).unwrap();
+        assert_eq!(vms_with_files(pool.path()).unwrap(), BTreeSet::from([other]));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
-use plasmavmc_core::stored::{KeptDisks, PlacementMode, QuorumRecovery};
+use plasmavmc_core::stored::{DeletedVm, KeptDisks, PlacementMode, QuorumRecovery};
 use plasmavmc_types::*;
 use uuid::Uuid;
 
@@ -577,6 +577,7 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
     };
     entries.push(Entry::Oidc(super::SingletonId, oidc));
     entries.push(ceph_clients(host, vm));
+    entries.push(Entry::DeletedVm(vm_id(4), DeletedVm { at_ms: 17, recovery: 0 }));
     entries
 }
 

@@ -86,6 +86,31 @@ fn the_firmware_state_of_a_deleted_vm_goes_with_its_first_disk_only() {
 }
 
 #[test]
+fn files_may_be_removed_later_only_on_the_record_of_their_deletion() {
+    use crate::pools::deleted_at_ms;
+    let with_vm = |cluster: Cluster| {
+        cluster.with_custom_vm(1, |fields| fields.disks = vec![crate::snapshots::tests::disk("root")])
+    };
+    let purge = |cluster: Cluster| after(&cluster, &check(&cluster, &[ControlActionKind::Purge]));
+    assert_eq!(deleted_at_ms(&Cluster::with_hosts(1).view, vm_id(1)), None);
+    let purged = purge(with_vm(Cluster::with_hosts(1)).with_deleted_vm(1));
+    assert_eq!(deleted_at_ms(&purged.view, vm_id(1)), Some(NOW_MS));
+
+    let mut recovered = purged.clone();
+    recovered
+        .view
+        .edit_settings(|config| config.recovery = config.recovery.next(1));
+    assert_eq!(deleted_at_ms(&recovered.view, vm_id(1)), None);
+
+    let restored = with_vm(purged);
+    assert_eq!(deleted_at_ms(&restored.view, vm_id(1)), None);
+    let kept = restored
+        .with_deleted_vm(1)
+        .change_vm(1, |record| record.clone().with_disks_kept());
+    assert!(purge(kept).view.deleted_vms.is_empty());
+}
+
+#[test]
 fn a_deletion_says_which_files_stay() {
     let path = DiskLocation::File {
         path: "/srv/web.qcow2".into(),
