@@ -74,6 +74,10 @@ async fn add(context: &Context, args: AddPool) -> Result<(), Failure> {
              disks there. It also reaches the network of its host. Give guests that must stay apart their own Ceph \
              pools and users",
         );
+        context.print_note(
+            "run other clients of this pool, such as rbd-mirror, on machines without VMs: one that opens a disk at the \
+             same moment as QEMU on the same host is put on the blocklist with that QEMU",
+        );
     }
     print_problems(context, &pool);
     Ok(())

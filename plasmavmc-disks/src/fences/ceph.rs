@@ -132,16 +132,12 @@ impl DiskContext {
         }
         let volumes = machine.state().borrow().spec.own_volumes();
         let images = volumes.into_iter().map(|volume| (volume.file_name(key.vm), volume));
-        self.register_watchers(machine, images.collect(), bystanders).await
+        self.register_images(machine, images.collect(), bystanders).await
     }
 
-    /// Stores the Ceph clients with which a QEMU has opened these images, before the guest gets them.
-    pub async fn register_images(&self, machine: &Machine, images: Vec<(String, Volume)>) -> Result<(), StorageError> {
-        // An earlier attempt may have left them open, so any of their clients may be QEMU.
-        self.register_watchers(machine, images, &[]).await
-    }
-
-    async fn register_watchers(
+    /// Stores the Ceph clients with which a QEMU has opened these images, before the guest gets them. `bystanders` must
+    /// have been listed before it opened them, or else be empty.
+    pub async fn register_images(
         &self,
         machine: &Machine,
         images: Vec<(String, Volume)>,

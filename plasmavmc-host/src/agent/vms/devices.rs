@@ -208,7 +208,8 @@ async fn prepare_hotplug(
             let alone = start.with_only_disks(|disk| disk.name == name)?;
             provisioner.fence_old_writers(start.id, alone.spec.own_pools()).await?;
             let images = provisioner.hotplug_images(&alone).await?;
-            register_connection(provisioner, machine, &disk, &images).await?;
+            let bystanders = provisioner.list_bystanders(start.id, &alone.spec).await?;
+            register_connection(provisioner, machine, &disk, &images, bystanders).await?;
             HotplugCommand::AddDisk {
                 disk,
                 images,
@@ -224,6 +225,7 @@ async fn register_connection(
     machine: &Machine,
     disk: &Disk,
     images: &[ResolvedImage],
+    mut bystanders: Vec<String>,
 ) -> Result<(), StartError> {
     let resources = VmResources {
         images: images.to_vec(),
@@ -237,9 +239,12 @@ async fn register_connection(
         return Ok(());
     };
     let (qmp, _devices) = machine.borrow_monitor().await?;
-    machine.open_volume(&qmp, disk, &resources).await?;
+    if machine.open_volume(&qmp, disk, &resources).await? {
+        // An earlier attempt has left it open, so any of its clients may be QEMU.
+        bystanders.clear();
+    }
     let image = (volume.file_name(machine.key().vm), volume);
-    Ok(provisioner.register_images(machine, vec![image]).await?)
+    Ok(provisioner.register_images(machine, vec![image], &bystanders).await?)
 }
 
 fn find_disk(spec: &VmSpec, name: &ShortName) -> Option<Disk> {

@@ -26,7 +26,7 @@ bad_input() {
     refuses 'is full' add_ceph_pool fast
     ceph osd pool set-quota vms max_bytes 0; soon refuses '' sh -c 'ceph osd pool ls detail | grep full'
 
-    add_ceph_pool fast; add_ceph_pool fast
+    says 'such as rbd-mirror' add_ceph_pool fast; add_ceph_pool fast
     refuses 'already pool fast' add_ceph_pool twin
     refuses '' sh -c "plasmavmc pool add fast --ceph vms --monitors $MONITORS --keyring $CEPH/vms.keyring --output json | grep AQ"
 
@@ -196,5 +196,15 @@ lost_access() {
     plasmavmc vm start db; has word; boot=$(guest db 'micro boot-id')
     kill -KILL $(pidof qemu-system-x86_64); soon is_restarted
     [[ $(ceph osd blocklist ls) != *"$bystander "* ]]
+    # Nor does it count as QEMU if it has a disk open that is plugged in.
+    plasmavmc vm stop db --force
+    plasmavmc vm update db --disk pool=fast,volume=extra,size=8M; plasmavmc vm start db
+    plasmavmc vm stop db --force; plasmavmc vm update db --remove disk1; plasmavmc vm start db; has word
+    extra_watchers() { rbd status vms/$(rbd ls vms | grep ^extra) | grep -oP 'watcher=\K\S+'; }
+    soon refuses '' extra_watchers
+    rbd watch vms/$(rbd ls vms | grep ^extra) <>enter & watch="$watch $!"
+    soon extra_watchers; bystander=$(extra_watchers)
+    plasmavmc vm update db --disk pool=fast,volume=extra,size=8M
+    (($(extra_watchers | wc -l) == 2)); [[ $(plasmavmc kv list /ceph-clients/) != *"$bystander"* ]]
     kill $watch
 }
