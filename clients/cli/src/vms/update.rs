@@ -134,7 +134,17 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
         generation: args.generation.unwrap_or(vm.generation),
         request_id: context.request_id(),
     };
-    context.call(action, request).await
+    let vm = context.call(action, request).await?;
+    for disk in spec.disks.iter().filter(|disk| args.remove.contains(&disk.name)) {
+        if let Some(Location::Volume(kept)) = disk.location.as_ref().and_then(|it| it.location.as_ref()) {
+            context.print_note(&format!(
+                "the data of disk {} stays in pool {} as volume {}. Unless that pool is shared, the volume does not \
+                 move with the VM, which can get it again only on its current host",
+                disk.name, kept.pool, kept.volume
+            ));
+        }
+    }
+    Ok(vm)
 }
 
 fn change_name_and_size(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {

@@ -123,7 +123,8 @@ mod slow {
     fn a_removed_volume_is_not_added_again_on_another_host_than_its_own() {
         with_a_witness(async |cluster, _| {
             let steps = "create --disk pool=default,size=8M,name=a --disk pool=default,size=8M,name=b
-                plasmavmc vm stop db --force; plasmavmc vm update db --remove b; plasmavmc vm migrate db h2 --cold
+                plasmavmc vm stop db --force; says 'does not move with the VM' plasmavmc vm update db --remove b
+                plasmavmc vm migrate db h2 --cold
                 soon refuses 'is on host h1: migrate' plasmavmc vm update db --disk pool=default,size=8M,name=b,volume=db-b";
             script(cluster, 0, steps).await
         });
