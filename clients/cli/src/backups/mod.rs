@@ -277,6 +277,13 @@ fn read_credentials(url: &str, sftp: &SftpArgs) -> Result<BTreeMap<String, Strin
     Ok(credentials)
 }
 
+fn explain_append_only(context: &Context) {
+    context.print_note(
+        "append-only keeps existing backups from being deleted. Whoever has the key can still add files that make \
+         backups and restores fail, until you remove them on the backup server",
+    );
+}
+
 async fn update_target(context: &Context, args: UpdateTargetArgs) -> Result<(), Failure> {
     let url = args.url.unwrap_or_default();
     let request = UpdateBackupTargetRequest {
@@ -290,6 +297,9 @@ async fn update_target(context: &Context, args: UpdateTargetArgs) -> Result<(), 
         watch: None,
     };
     let target = context.client.call_slow("update the backup target", request).await?;
+    if args.append_only == Some(true) {
+        explain_append_only(context);
+    }
     context.print_table(&[target], targets_table)
 }
 
@@ -319,7 +329,11 @@ async fn add_target(
         upload_mbit: access.upload_limit.unwrap_or(0),
         force: access.force,
     };
-    context.client.call_slow("add the backup target", request).await
+    let added = context.client.call_slow("add the backup target", request).await?;
+    if access.append_only {
+        explain_append_only(context);
+    }
+    Ok(added)
 }
 
 async fn run_target_command(context: &Context, command: TargetCommand) -> Result<(), Failure> {

@@ -229,6 +229,7 @@ mod slow {
         soon bash -c '</dev/tcp/127.0.0.1/8000'
         refuses 401 plasmavmc backup target add vault rest:http://vms:wrong@127.0.0.1:8000/
         plasmavmc backup target add vault rest:http://vms:secret@127.0.0.1:8000/ --append-only >key
+        says 'can still add files' plasmavmc backup target update vault --append-only
         [[ $(plasmavmc backup target list) != *secret* ]]
         plasmavmc backup create web; restic --no-cache check --read-data
         refuses append-only plasmavmc backup delete $(ls nas/snapshots)
