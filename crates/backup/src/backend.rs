@@ -140,6 +140,14 @@ impl ReadBackend for MonitoredBackend {
             cache.retain(kind, &listed);
         }
         listed.retain(|(id, _)| !self.hidden.lock().contains(id));
+        if let Some(cache) = self
+            .cache_for(kind)
+            .filter(|_| matches!(self.store, LockStore::Rest(_)))
+        {
+            cache.prefetch(kind, &listed, |id| {
+                self.watchdog.track_access(|| self.inner.read_full(kind, id))
+            });
+        }
         Ok(listed)
     }
 

@@ -21,6 +21,9 @@ use sha2::{Digest, Sha256};
 const KEEP_FREE_BYTES: u64 = 1 << 30;
 /// Enough for the directories of about 4 TB of disks.
 const MAX_PACK_BYTES: u64 = 512 << 20;
+/// Small files are downloaded by this many threads, because their time is that of the round trips.
+const PREFETCH_THREADS: usize = 16;
+const MAX_PREFETCH_BYTES: u32 = 64 << 10;
 /// The cache of a target that was removed goes after this time.
 const MAX_IDLE: Duration = Duration::from_secs(40 * 86_400);
 
@@ -86,6 +89,33 @@ impl MetadataCache {
                 let _ = fs::remove_file(path);
             }
         }
+    }
+
+    /// Fetches the small files that have no copy, if there are many. rustic asks for only one for each processor at a
+    /// time. It gives up at the first error, which the read of that file then reports.
+    pub fn prefetch(&self, kind: FileType, listed: &[(Id, u32)], fetch: impl Fn(&Id) -> RusticResult<Bytes> + Sync) {
+        let mut missing = listed.to_vec();
+        missing.retain(|(id, size)| *size <= MAX_PREFETCH_BYTES && !self.path(kind, id).exists());
+        if missing.len() < PREFETCH_THREADS {
+            return;
+        }
+        let missing = Mutex::new(missing);
+        let next = || missing.lock().pop();
+        let work = || {
+            while let Some((id, _)) = next() {
+                let is_done = fetch(&id)
+                    .is_ok_and(|content| content_id(&content) != id || self.store(kind, &id, &content).is_ok());
+                if !is_done {
+                    missing.lock().clear();
+                }
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..PREFETCH_THREADS {
+                // With fewer threads, it only takes longer.
+                let _ = std::thread::Builder::new().spawn_scoped(scope, work);
+            }
+        });
     }
 
     /// Keeps the packs that were used last.
@@ -171,6 +201,24 @@ mod tests {
         assert_eq!(read(), 2);
         cache.retain(FileType::Index, &[(id, 3)]);
         assert_eq!(read(), 3);
+    }
+
+    #[test]
+    fn many_small_files_are_fetched_at_once_and_only_once() {
+        let root = tempfile::tempdir().unwrap();
+        let cache = MetadataCache::new(root.path().to_owned());
+        let texts = (0..PREFETCH_THREADS).map(|number| number.to_string());
+        let files: BTreeMap<Id, String> = texts.map(|text| (content_id(text.as_bytes()), text)).collect();
+        let listed = Vec::from_iter(files.keys().map(|id| (*id, 2_u32)));
+        let together = std::sync::Barrier::new(PREFETCH_THREADS);
+        cache.prefetch(FileType::Snapshot, &listed, |id| {
+            together.wait();
+            Ok(files[id].clone().into())
+        });
+        for (id, text) in &files {
+            let read = cache.read(FileType::Snapshot, id, || panic!("it was fetched again"));
+            assert_eq!(read.unwrap(), text.as_str());
+        }
     }
 
     #[test]
