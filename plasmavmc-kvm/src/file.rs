@@ -15,8 +15,12 @@ pub const REPLICATION_SOCKET: &str = "copies.sock";
 pub const AGENT_SOCKET: &str = "qga.sock";
 /// We listen; QEMU is the client.
 pub const PLASMA_AGENT_SOCKET: &str = "agent.sock";
-/// We listen; QEMU is the client.
-pub const CONSOLE_SOCKET: &str = "console.sock";
+/// QEMU adds `.in` and `.out` to this name.
+pub const CONSOLE_PIPE: &str = "console";
+/// A FIFO with the input of the serial console.
+pub const CONSOLE_INPUT: &str = "console.in";
+/// A link to /dev/null, which never blocks. The output is read from [`CONSOLE_LOG`].
+pub const CONSOLE_OUTPUT: &str = "console.out";
 /// We serve the backup of a live restore; QEMU is the client.
 pub const RESTORE_SOCKET: &str = "restore.sock";
 /// QEMU listens.

@@ -215,25 +215,22 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), Pr
 /// QMP, the serial console and the two agents.
 ///
 /// All paths are relative to the runtime directory that QEMU runs in, because an absolute path may exceed the 107 bytes
-/// of a socket address. QEMU is the client of the channels, and reconnects within a second after our server was gone.
+/// of a socket address. QEMU is the client of the agents' channels, and reconnects within a second after our server
+/// was gone.
 pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: &mut ArgvBuilder) {
     let server = [("path", file::QMP_SOCKET), ("server", "on"), ("wait", "off")];
     arguments.push_option("-chardev", chardev("qmp", &server));
     arguments.push_key_values("-mon", &[("chardev", "qmp"), ("mode", "control")]);
 
-    let reconnect = reconnect_option(host.qemu);
-    let log = [
-        ("path", file::CONSOLE_SOCKET),
-        reconnect,
-        ("logfile", file::CONSOLE_LOG),
-        ("logappend", "on"),
-    ];
-    arguments.push_option("-chardev", chardev("console", &log));
+    let (pipe, log) = (file::CONSOLE_PIPE, file::CONSOLE_LOG);
+    let console = format!("pipe,id=console,path={pipe},logfile={log},logappend=on");
+    arguments.push_option("-chardev", console);
     arguments.push_option("-serial", "chardev:console");
 
     let family = spec.machine.family();
     let bus = QemuObject::device("virtio-serial-pci", "channels").with("max_ports", 4);
     arguments.push_json("-device", &PciAddress::fixed(family, "0x03").apply_to_device(bus));
+    let reconnect = reconnect_option(host.qemu);
     let ports = [
         ("qga", file::AGENT_SOCKET, AGENT_PORT),
         ("agent", file::PLASMA_AGENT_SOCKET, PLASMA_AGENT_PORT),

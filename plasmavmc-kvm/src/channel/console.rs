@@ -1,205 +1,168 @@
 //! A serial console: its recent output, and any number of watchers.
 //!
-//! Watchers read directly from the scroll-back, each at its own position, so a slow watcher costs nothing: when the
-//! data it needs has been overwritten, it learns how many bytes it missed.
+//! QEMU appends the output to a log, and reads the input from a FIFO. A socket would not do: QEMU holds the serial port
+//! until its peer reads, so a server that hangs would stall the guest after some hundred bytes.
 //!
-//! Must never: slow the guest down because a watcher is slow, or lose the scroll-back when QEMU reconnects.
+//! Watchers read the log, each at its own position, so a slow watcher costs nothing: when the data it needs has been
+//! trimmed, it learns how many bytes it missed. Nothing is polled while nobody watches.
+//!
+//! Must never: make the guest wait for a watcher, or for this server.
 
-use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::inbox::ChannelEvent;
-use super::port::{Channel, ChannelSender, SendError};
+use super::port::SendError;
+use crate::file;
 
-/// The last bytes of a console, with their position in its whole output.
+/// How much output a new watcher gets, and the size of the largest chunk.
+const SCROLLBACK_BYTES: u64 = 256 * 1024;
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
+
 #[derive(Debug)]
-struct Scrollback {
-    bytes: VecDeque<u8>,
-    /// The position of the first byte that is kept.
-    start: u64,
-    limit_bytes: usize,
+struct ConsoleLog {
+    file: Option<File>,
+    /// The position of the file's first byte in the whole output. It is locked while the file is trimmed.
+    start: Mutex<u64>,
 }
 
-impl Scrollback {
-    fn end_position(&self) -> u64 {
-        self.start + self.bytes.len() as u64
+impl ConsoleLog {
+    fn length_bytes(&self) -> u64 {
+        let found = self.file.as_ref().and_then(|file| file.metadata().ok());
+        found.map_or(0, |found| found.len())
     }
 
-    fn append(&mut self, bytes: &[u8]) {
-        self.bytes.extend(bytes);
-        let surplus = self.bytes.len().saturating_sub(self.limit_bytes);
-        self.bytes.drain(..surplus);
-        self.start += surplus as u64;
-    }
-
-    /// Lost bytes still count in the positions.
-    fn skip_lost_bytes(&mut self, count: u64) {
-        self.start = self.end_position() + count;
-        self.bytes.clear();
-    }
-
-    fn bytes_from(&self, position: u64) -> Vec<u8> {
-        let skipped = usize::try_from(position.saturating_sub(self.start)).unwrap_or(usize::MAX);
-        self.bytes.iter().skip(skipped).copied().collect()
+    fn read_chunk(&self, offset: u64) -> io::Result<Vec<u8>> {
+        let wanted = self.length_bytes().saturating_sub(offset).min(SCROLLBACK_BYTES);
+        let mut bytes = vec![0; wanted as usize];
+        if let Some(file) = self.file.as_ref().filter(|_| wanted > 0) {
+            let count = file.read_at(&mut bytes, offset)?;
+            bytes.truncate(count);
+        }
+        Ok(bytes)
     }
 }
-
-/// Returns the console's output from before this process was attached.
-pub type HistoryLoader = Box<dyn FnOnce() -> Vec<u8> + Send>;
 
 /// What a watcher receives next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsoleChunk {
     Bytes(Vec<u8>),
-    /// This many bytes were overwritten before the watcher read them.
+    /// This many bytes were trimmed before the watcher read them.
     Missed {
         bytes: u64,
     },
 }
 
-/// A console and its scroll-back. It ends when it is dropped or closed.
+/// The console of a QEMU. It ends when it is dropped.
 #[derive(Debug)]
 pub struct Console {
-    scrollback: Arc<Mutex<Scrollback>>,
-    /// The total number of bytes that the console has written.
-    end_position: watch::Receiver<u64>,
-    sender: ChannelSender,
-    /// Dropping it ends the task.
-    _alive: tokio::sync::oneshot::Sender<()>,
-    task: JoinHandle<()>,
+    log: Arc<ConsoleLog>,
+    input: Option<File>,
+    /// Dropping it ends the watchers.
+    alive: watch::Sender<()>,
 }
 
 impl Console {
-    pub fn attach(channel: Channel, scrollback_bytes: usize) -> Self {
-        Self::reattach(channel, scrollback_bytes, Box::new(Vec::new))
-    }
-
-    /// Attaches to a console that another server was attached to before. `history` is called when QEMU has connected:
-    /// from then on no output is missed, and output from the same moment is shown twice rather than not at all.
-    pub fn reattach(channel: Channel, scrollback_bytes: usize, history: HistoryLoader) -> Self {
-        let scrollback = Arc::new(Mutex::new(Scrollback {
-            bytes: VecDeque::new(),
-            start: 0,
-            limit_bytes: scrollback_bytes,
-        }));
-        let (end_sender, end_position) = watch::channel(0);
-        let (alive, released) = tokio::sync::oneshot::channel();
-        let sender = channel.sender();
-        let task = tokio::spawn(fill_scrollback(
-            channel,
-            Arc::clone(&scrollback),
-            end_sender,
-            released,
-            history,
-        ));
+    /// `input` must not block. Without a log the console is silent, and without `input` it refuses writes.
+    pub fn new(log: Option<File>, input: Option<File>) -> Self {
         Self {
-            scrollback,
-            end_position,
-            sender,
-            _alive: alive,
-            task,
+            log: Arc::new(ConsoleLog {
+                file: log,
+                start: Mutex::new(0),
+            }),
+            input,
+            alive: watch::Sender::new(()),
         }
     }
 
     /// A new watcher, which first receives the scroll-back.
     pub fn watch(&self) -> ConsoleWatcher {
+        let start = self.log.start.lock();
         ConsoleWatcher {
-            position: self.scrollback.lock().start,
-            scrollback: Arc::clone(&self.scrollback),
-            end_position: self.end_position.clone(),
+            position: *start + self.log.length_bytes().saturating_sub(SCROLLBACK_BYTES),
+            log: Arc::clone(&self.log),
+            alive: self.alive.subscribe(),
         }
     }
 
-    /// The output that is still kept.
+    /// The recent output.
     pub fn scrollback(&self) -> Vec<u8> {
-        self.scrollback.lock().bytes_from(0)
+        match self.watch().try_next() {
+            Ok(Some(ConsoleChunk::Bytes(bytes))) => bytes,
+            _ => Vec::new(),
+        }
     }
 
-    /// Sends input to the console.
-    pub async fn write(&self, bytes: Vec<u8>, timeout: Duration) -> Result<(), SendError> {
-        self.sender.send(bytes, timeout).await
+    /// Keeps the positions of the watchers while `trim` removes the beginning of the log, and returns its length.
+    pub fn trim_log(&self, trim: impl FnOnce() -> io::Result<u64>) -> io::Result<u64> {
+        let mut start = self.log.start.lock();
+        let bytes = trim()?;
+        // QEMU chooses the length of the file.
+        *start = start.saturating_add(bytes).min(u64::MAX / 2);
+        Ok(bytes)
     }
 
-    /// Ends the console and its channel, and waits for both.
-    pub async fn close(self) {
-        let Self { _alive, task, .. } = self;
-        drop(_alive);
-        // The task ends at once. If it panicked, the runtime has reported it.
-        let _ = task.await;
-    }
-}
-
-async fn fill_scrollback(
-    mut channel: Channel,
-    scrollback: Arc<Mutex<Scrollback>>,
-    end_sender: watch::Sender<u64>,
-    mut released: tokio::sync::oneshot::Receiver<()>,
-    history: HistoryLoader,
-) {
-    let mut history = Some(history);
-    loop {
-        let incoming = tokio::select! {
-            _ = &mut released => break,
-            incoming = channel.receive() => incoming,
+    /// Sends input to the console. What is not written by the deadline is dropped.
+    pub async fn write(&self, bytes: Vec<u8>, limit: Duration) -> Result<(), SendError> {
+        let path = PathBuf::from(file::CONSOLE_INPUT);
+        let Some(mut input) = self.input.as_ref() else {
+            return Err(SendError::NotConnected { path });
         };
-        let end = {
-            let mut scrollback = scrollback.lock();
-            match incoming {
-                Some(ChannelEvent::Data(bytes)) => scrollback.append(&bytes),
-                Some(ChannelEvent::Lost { bytes }) => scrollback.skip_lost_bytes(bytes),
-                Some(ChannelEvent::Connected) => {
-                    if let Some(history) = history.take() {
-                        scrollback.append(&history());
-                    }
+        let (deadline, mut written) = (Instant::now() + limit, 0);
+        while written < bytes.len() {
+            match input.write(&bytes[written..]) {
+                Ok(count) => written += count,
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                    return Err(SendError::Disconnected { path, written });
                 }
-                Some(ChannelEvent::Disconnected) => {}
-                None => break,
+                Err(_) if Instant::now() >= deadline => return Err(SendError::NotSent { path, after: limit }),
+                Err(_) => sleep(POLL_INTERVAL).await,
             }
-            scrollback.end_position()
-        };
-        end_sender.send_replace(end);
+        }
+        Ok(())
     }
-    channel.close().await;
 }
 
 /// A reader of a console's output.
 #[derive(Debug, Clone)]
 pub struct ConsoleWatcher {
-    scrollback: Arc<Mutex<Scrollback>>,
-    end_position: watch::Receiver<u64>,
+    log: Arc<ConsoleLog>,
+    alive: watch::Receiver<()>,
     /// The position up to which it has read.
     position: u64,
 }
 
 impl ConsoleWatcher {
-    /// The next output; `None` once the console has ended and everything was read. Cancel-safe.
+    /// The next output; `None` once the console has ended and everything was read, or if the log cannot be read.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Option<ConsoleChunk> {
         loop {
-            // Before reading, so that output that arrives after the read wakes us up again.
-            self.end_position.borrow_and_update();
-            if let Some(seen) = self.try_next() {
-                return Some(seen);
+            if let Some(chunk) = self.try_next().ok()? {
+                return Some(chunk);
             }
-            if self.end_position.changed().await.is_err() {
-                return self.try_next();
+            // Nothing is ever sent, so only the end of the console comes before the timeout.
+            if timeout(POLL_INTERVAL, self.alive.changed()).await.is_ok() {
+                return self.try_next().ok()?;
             }
         }
     }
 
-    fn try_next(&mut self) -> Option<ConsoleChunk> {
-        let scrollback = self.scrollback.lock();
-        if self.position < scrollback.start {
-            let bytes = scrollback.start - self.position;
-            self.position = scrollback.start;
-            return Some(ConsoleChunk::Missed { bytes });
+    fn try_next(&mut self) -> io::Result<Option<ConsoleChunk>> {
+        let start = self.log.start.lock();
+        if self.position < *start {
+            let bytes = *start - self.position;
+            self.position = *start;
+            return Ok(Some(ConsoleChunk::Missed { bytes }));
         }
-        let bytes = scrollback.bytes_from(self.position);
-        self.position = scrollback.end_position();
-        (!bytes.is_empty()).then_some(ConsoleChunk::Bytes(bytes))
+        let bytes = self.log.read_chunk(self.position - *start)?;
+        self.position += bytes.len() as u64;
+        Ok((!bytes.is_empty()).then_some(ConsoleChunk::Bytes(bytes)))
     }
 }

@@ -1,4 +1,4 @@
-//! The host's side of a guest's channels: guest agent, plasma-agent, serial console.
+//! The host's side of a guest's channels: guest agent and plasma-agent. The serial [`Console`] has no socket.
 //!
 //! QEMU is the client (`reconnect=1`): it connects to a restarted server within a second, and we avoid two bugs of its
 //! server mode that lose a port permanently. We own the listener.
@@ -30,7 +30,7 @@ mod port;
 pub(crate) mod socket;
 mod task;
 
-pub use console::{Console, ConsoleChunk, ConsoleWatcher, HistoryLoader};
+pub use console::{Console, ConsoleChunk, ConsoleWatcher};
 pub use inbox::ChannelEvent;
 pub use port::{Channel, ChannelOptions, ChannelSender, ChannelState, SendError};
 pub use socket::{Listener, SocketError, connect};

@@ -64,6 +64,7 @@ fn base_policy(program: &Path) -> Policy {
     policy
         .allow(".", Access::Sockets)
         .allow(file::CONSOLE_LOG, Access::Write)
+        .allow(file::CONSOLE_INPUT, Access::Write)
         .allow(tool::installation(program), Access::ReadDirectory)
         // After an upgrade, Debian keeps the modules of running QEMUs here.
         .allow("/run/qemu", Access::ReadDirectory)

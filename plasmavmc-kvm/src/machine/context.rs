@@ -11,15 +11,13 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::error::MachineError;
 use super::{Hypervisor, MachineAction, MachineState, PhaseError, QemuPhase};
-use crate::channel::{Channel, ChannelOptions, Console, HistoryLoader};
+use crate::channel::{Channel, ChannelOptions, Console};
 use crate::guard_client::ProcessHandle;
 use crate::qga::{AgentOptions, QgaClient};
 use crate::qmp::Qmp;
 use crate::runtime::{RuntimeDirectory, file};
 use crate::telemetry::Telemetry;
 
-/// How much console output is kept for clients that attach later.
-const SCROLLBACK_BYTES: usize = 256 * 1024;
 /// A replica change lasts a few of these intervals.
 pub(super) const PAUSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -54,33 +52,14 @@ impl GuestChannels {
         }
     }
 
-    /// For a QEMU that is about to be started.
+    /// For a QEMU that is about to be started, or that ran under another server.
     pub(super) fn listen(directory: &RuntimeDirectory, vm: &str) -> Result<Self, MachineError> {
-        Self::listen_with_history(directory, vm, Box::new(Vec::new))
-    }
-
-    /// For a QEMU that ran under another server. QEMU has logged the console's output to a file meanwhile.
-    pub(super) fn reattach(directory: &Arc<RuntimeDirectory>, vm: &str) -> Result<Self, MachineError> {
-        let log = Arc::clone(directory);
-        let history = move || {
-            let end = log.log_tail(file::CONSOLE_LOG, SCROLLBACK_BYTES);
-            end.unwrap_or_else(|error| {
-                tracing::warn!(%error, "cannot read the console history");
-                Vec::new()
-            })
-        };
-        Self::listen_with_history(directory, vm, Box::new(history))
-    }
-
-    fn listen_with_history(
-        directory: &RuntimeDirectory,
-        vm: &str,
-        history: HistoryLoader,
-    ) -> Result<Self, MachineError> {
+        // A QEMU that has removed these files is adopted all the same. Input to its console then fails.
+        let [log, input] = directory.open_console().map(Result::ok);
         let listen = |name: &str| Channel::listen(&directory.path().join(name), ChannelOptions::default());
         Ok(Self {
             agent: QgaClient::attach(listen(file::AGENT_SOCKET)?, vm, AgentOptions::default()),
-            console: Console::reattach(listen(file::CONSOLE_SOCKET)?, SCROLLBACK_BYTES, history),
+            console: Console::new(log, input),
             telemetry: Telemetry::listen(&directory.path().join(file::PLASMA_AGENT_SOCKET), vm)?,
             vnc_socket: directory.path().join(file::VNC_SOCKET),
             exit_lock: Arc::default(),

@@ -84,8 +84,13 @@ impl MachineTask {
 
     /// The guest writes the console's log, QEMU the other.
     pub(super) fn cap_logs(&self) {
-        for name in [file::CONSOLE_LOG, file::QEMU_LOG] {
-            match self.directory.cap_log(name) {
+        let console = self
+            .channels
+            .console
+            .trim_log(|| self.directory.cap_log(file::CONSOLE_LOG));
+        let qemu = self.directory.cap_log(file::QEMU_LOG);
+        for (name, trimmed) in [(file::CONSOLE_LOG, console), (file::QEMU_LOG, qemu)] {
+            match trimmed {
                 Ok(0) => {}
                 Ok(bytes) => tracing::info!(vm = %self.key.vm, name, bytes, "trimmed a log file"),
                 Err(error) => tracing::warn!(vm = %self.key.vm, name, %error, "failed to trim a log file"),

@@ -358,7 +358,7 @@ pub async fn reattach(
 ) -> Result<Machine, MachineError> {
     let directory = Arc::new(directory);
     // This comes first, because QEMU connects to these channels by itself within a second.
-    let channels = GuestChannels::reattach(&directory, record.spec.name.as_str())?;
+    let channels = GuestChannels::listen(&directory, record.spec.name.as_str())?;
     let process = host.guard_client.watch_process(&supervised).await?;
     let path = directory.path().join(file::QMP_SOCKET);
     let is_held = supervised.lease.is_some_and(|lease| lease.frozen);

@@ -39,18 +39,6 @@ impl RuntimeDirectory {
         }
         trim_front(&log, found.len() - KEPT_TAIL_BYTES)
     }
-
-    /// The end of a log; empty if there is no log.
-    pub fn log_tail(&self, name: &str, bytes: usize) -> io::Result<Vec<u8>> {
-        let Some(log) = if_exists(self.open_file(name, OFlags::RDONLY))? else {
-            return Ok(Vec::new());
-        };
-        let length = log.metadata()?.len();
-        let kept = length.min(bytes as u64);
-        let mut end = vec![0; usize::try_from(kept).unwrap_or(bytes)];
-        log.read_exact_at(&mut end, length - kept)?;
-        Ok(end)
-    }
 }
 
 /// Moves the content after `from` to the beginning of the file, including data appended meanwhile, and truncates the
@@ -114,16 +102,6 @@ mod tests {
         assert!(kept.ends_with(b"the last line.\n\nand on it goes\n"));
         let first = (MAX_LOG_BYTES + 16 - KEPT_TAIL_BYTES) / 16;
         assert!(kept.starts_with(&lines(first, KEPT_TAIL_BYTES - 16)));
-    }
-
-    #[test]
-    fn the_end_of_a_log_is_read() {
-        let vms = tempfile::tempdir().unwrap();
-        let directory = directory(vms.path());
-        assert_eq!(directory.log_tail("console.log", 10).unwrap(), b"");
-        std::fs::write(directory.path().join("console.log"), "SeaBIOS\nlogin: ").unwrap();
-        assert_eq!(directory.log_tail("console.log", 100).unwrap(), b"SeaBIOS\nlogin: ");
-        assert_eq!(directory.log_tail("console.log", 7).unwrap(), b"login: ");
     }
 
     #[test]

@@ -10,8 +10,9 @@
 //!     changing             exists until a change of replicas is finished; nothing resumes the guest before
 //!     qmp.sock             QEMU listens
 //!     copies.sock content.sock     QEMU listens, if its disks can have replicas
-//!     qga.sock agent.sock console.sock     we listen
-//!     vnc.sock console.log qemu.log seed.iso
+//!     qga.sock agent.sock  we listen
+//!     console.in console.out console.log     the serial console
+//!     vnc.sock qemu.log seed.iso
 //!   <vms>/<id>.removed/    being removed
 //!
 //!   absent --create--> present --lock--> locked --remove--> absent
@@ -35,7 +36,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use plasmavmc_types::VmId;
-use rustix::fs::{AtFlags, FlockOperation, Gid, Mode, OFlags};
+use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags};
 
 use crate::pool_fs::if_exists;
 
@@ -152,7 +153,7 @@ impl RuntimeDirectory {
         PathBuf::from(format!("/proc/self/fd/{}/{name}", self.directory.as_raw_fd()))
     }
 
-    /// Creates the console log, and lets QEMU's user use it and create sockets.
+    /// Creates the files of the console, and lets QEMU's user use them and create sockets.
     pub fn share_with_qemu(&self, user: Option<&User>) -> Result<(), RuntimeError> {
         let shares_user = |other: &VmId| {
             *other != self.id
@@ -170,11 +171,18 @@ impl RuntimeDirectory {
             return Err(RuntimeError::SameUser { other });
         }
         let share = || -> io::Result<()> {
-            self.unlink(file::CONSOLE_LOG)?;
+            for name in [file::CONSOLE_LOG, file::CONSOLE_INPUT, file::CONSOLE_OUTPUT] {
+                self.unlink(name)?;
+            }
+            rustix::fs::symlinkat("/dev/null", &self.directory, file::CONSOLE_OUTPUT)?;
+            let mode = Mode::RUSR | Mode::WUSR;
+            rustix::fs::mknodat(&self.directory, file::CONSOLE_INPUT, FileType::Fifo, mode, 0)?;
+            let input = self.open_file(file::CONSOLE_INPUT, OFlags::RDWR)?;
             let log = self.open_file(file::CONSOLE_LOG, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
             let Some(user) = user else { return Ok(()) };
             for (file, mode) in [
                 (log.as_fd(), 0o620),
+                (input.as_fd(), 0o660),
                 (self.directory.as_fd(), file::STARTING_DIRECTORY_MODE),
             ] {
                 rustix::fs::fchown(file, None, Some(Gid::from_raw(user.gid)))?;
@@ -183,6 +191,14 @@ impl RuntimeDirectory {
             Ok(())
         };
         share().map_err(io_error("give QEMU access to", &self.path()))
+    }
+
+    /// The log of the console, and its input. That is open for reading too, so that it needs no QEMU at its other end.
+    pub fn open_console(&self) -> [io::Result<File>; 2] {
+        [
+            self.open_file(file::CONSOLE_LOG, OFlags::RDONLY),
+            self.open_file(file::CONSOLE_INPUT, OFlags::RDWR),
+        ]
     }
 
     /// Records for later servers that we paused the guest, and that no user requested it.
@@ -197,7 +213,7 @@ impl RuntimeDirectory {
     /// Like [`file::is_marker`].
     fn has_marker(&self, name: &str) -> bool {
         rustix::fs::statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW)
-            .is_ok_and(|found| rustix::fs::FileType::from_raw_mode(found.st_mode) == rustix::fs::FileType::RegularFile)
+            .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::RegularFile)
     }
 
     pub fn is_marked_frozen(&self) -> bool {

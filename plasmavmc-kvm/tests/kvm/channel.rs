@@ -1,9 +1,12 @@
 //! Channels against a QEMU made of sockets, which connects, breaks off and does not read when it is told to.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_kvm::channel::{Channel, ChannelEvent, ChannelOptions, Console, ConsoleChunk, SendError};
+use plasmavmc_kvm::runtime::{MAX_LOG_BYTES, RuntimeDirectory, file};
+use plasmavmc_types::VmId;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -180,64 +183,57 @@ async fn closing_tells_the_peer_and_whoever_still_sends() {
     assert!(matches!(error, SendError::Closed { .. }), "{error}");
 }
 
-#[tokio::test]
-async fn every_watcher_of_a_console_sees_the_past_and_the_present_across_reconnects() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("console.sock");
-    let console = Console::attach(Channel::listen(&path, ChannelOptions::default()).unwrap(), 1000);
-    let mut first = console.watch();
-    let mut peer = UnixStream::connect(&path).await.unwrap();
-    peer.write_all(b"SeaBIOS\n").await.unwrap();
-    assert_eq!(seen(&mut first, 8).await, "SeaBIOS\n");
-    drop(peer);
-    let mut peer = UnixStream::connect(&path).await.unwrap();
-    peer.write_all(b"login: ").await.unwrap();
-    let mut second = console.watch();
-    assert_eq!(seen(&mut first, 7).await, "login: ");
-    assert_eq!(seen(&mut second, 15).await, "SeaBIOS\nlogin: ");
+/// A console, with the log that QEMU would append to.
+fn console_in(vms: &TempDir) -> (RuntimeDirectory, Console, File) {
+    let directory = RuntimeDirectory::create(vms.path(), VmId::from_uuid(uuid::Uuid::from_u128(1))).unwrap();
+    directory.share_with_qemu(None).unwrap();
+    let [log, input] = directory.open_console().map(Result::ok);
+    let output = File::options()
+        .append(true)
+        .open(directory.path().join(file::CONSOLE_LOG));
+    (directory, Console::new(log, input), output.unwrap())
+}
 
-    console.write(b"root\n".to_vec(), SOON).await.unwrap();
-    let mut typed = [0; 5];
-    peer.read_exact(&mut typed).await.unwrap();
-    assert_eq!(&typed, b"root\n");
-    console.close().await;
+fn append(mut log: &File, bytes: &[u8]) {
+    std::io::Write::write_all(&mut log, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn every_watcher_of_a_console_sees_the_past_and_the_present() {
+    let vms = tempfile::tempdir().unwrap();
+    let (_directory, console, log) = console_in(&vms);
+    let mut first = console.watch();
+    let (text, ()) = tokio::join!(biased; seen(&mut first, 8), async { append(&log, b"SeaBIOS\n") });
+    assert_eq!(text, "SeaBIOS\n");
+    append(&log, b"login: ");
+    assert_eq!(seen(&mut console.watch(), 15).await, "SeaBIOS\nlogin: ");
+    drop(console);
+    assert_eq!(seen(&mut first, 7).await, "login: ");
     assert_eq!(tokio::time::timeout(SOON, first.next()).await.unwrap(), None);
 }
 
 #[tokio::test]
-async fn a_console_that_was_anothers_begins_with_what_it_showed_there() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("console.sock");
-    let channel = Channel::listen(&path, ChannelOptions::default()).unwrap();
-    let console = Console::reattach(channel, 1000, Box::new(|| b"SeaBIOS\n".to_vec()));
-    let mut early = console.watch();
-    for text in ["login: ", "again: "] {
-        let mut peer = UnixStream::connect(&path).await.unwrap();
-        peer.write_all(text.as_bytes()).await.unwrap();
-        if text == "login: " {
-            assert_eq!(seen(&mut early, 15).await, "SeaBIOS\nlogin: ");
-        } else {
-            assert_eq!(seen(&mut early, 7).await, text, "the past comes once");
-        }
-    }
-    assert_eq!(seen(&mut console.watch(), 22).await, "SeaBIOS\nlogin: again: ");
+async fn input_that_the_guest_does_not_read_fails_at_its_deadline() {
+    let vms = tempfile::tempdir().unwrap();
+    let (_directory, console, _log) = console_in(&vms);
+    let error = console.write(vec![b'x'; 4 << 20], SHORT).await.unwrap_err();
+    assert!(matches!(error, SendError::NotSent { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_slow_watcher_is_told_what_it_missed_and_slows_nobody() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("console.sock");
-    let console = Console::attach(Channel::listen(&path, ChannelOptions::default()).unwrap(), 1000);
-    let mut slow = console.watch();
-    let mut quick = console.watch();
-    let mut peer = UnixStream::connect(&path).await.unwrap();
-    for _ in 0..50 {
-        peer.write_all(&[b'x'; 100]).await.unwrap();
-        seen(&mut quick, 100).await;
-    }
-    assert_eq!(slow.next().await, Some(ConsoleChunk::Missed { bytes: 4000 }));
-    assert_eq!(slow.next().await, Some(ConsoleChunk::Bytes(vec![b'x'; 1000])));
-    assert_eq!(console.scrollback().len(), 1000);
+async fn a_trim_of_the_log_costs_only_a_slow_watcher_and_it_is_told() {
+    let vms = tempfile::tempdir().unwrap();
+    let (directory, console, log) = console_in(&vms);
+    let (mut slow, mut quick) = (console.watch(), console.watch());
+    let length = MAX_LOG_BYTES as usize + 1;
+    append(&log, &vec![b'x'; length]);
+    seen(&mut quick, length).await;
+    let bytes = console.trim_log(|| directory.cap_log(file::CONSOLE_LOG)).unwrap();
+    append(&log, b"more");
+    assert_eq!(seen(&mut quick, 4).await, "more");
+    assert_eq!(slow.next().await, Some(ConsoleChunk::Missed { bytes }));
+    assert!(seen(&mut slow, length - bytes as usize + 4).await.ends_with("xmore"));
+    assert_eq!(console.scrollback().len(), 256 * 1024);
 }
 
 /// So many bytes, however they are cut.

@@ -181,6 +181,45 @@ async fn strange_file_names_are_opened_under_their_own_name() {
 }
 
 #[tokio::test]
+async fn the_serial_port_works_while_no_server_reads_it() {
+    // A boot sector that writes an x whenever the port is ready, or the input if there is some.
+    let mut sector = b"\xba\xfd\x03\xec\xa8\x20\x74\xf8\xa8\x01\xb0x\xba\xf8\x03\x74\x01\xec\xee\xeb\xeb".to_vec();
+    sector.resize(510, 0);
+    sector.extend([0x55, 0xaa]);
+    sector.resize(8 << 20, 0);
+    let root = tempfile::tempdir().unwrap();
+    let (path, vms) = (root.path().join("boot"), root.path().join("vms"));
+    std::fs::write(&path, sector).unwrap();
+    let mut disk = Disk::new(label("boot"), DiskLocation::File { path }, 8);
+    disk.format = DiskFormat::Raw;
+    let mut fields = VmSpecFields::new(VmName::new("loud").unwrap(), 1, 64);
+    fields.disks.push(disk);
+    let spec = VmSpec::new(fields).unwrap();
+    let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
+    let line = command_line(&spec, id(), &host, &VmResources::default()).unwrap();
+    let mut running = RunningQemu::start(&line, &vms).await;
+    let directory = RuntimeDirectory::create(&vms, id()).unwrap();
+    let [log, input] = directory.open_console().map(Result::ok);
+    let console = plasmavmc_kvm::channel::Console::new(log, input);
+    running.ask("cont", json!({})).await;
+
+    let limit = std::time::Duration::from_secs(60);
+    let mut watcher = console.watch();
+    let echoed = async {
+        // A FIFO would hold 64 KiB, and nobody reads one.
+        while console.scrollback().len() < 80 << 10 {
+            watcher.next().await.unwrap();
+        }
+        console.write(b"\xfe".to_vec(), limit).await.unwrap();
+        while !console.scrollback().contains(&0xfe) {
+            watcher.next().await.unwrap();
+        }
+    };
+    tokio::time::timeout(limit, echoed).await.expect("the guest stalls");
+    running.quit().await;
+}
+
+#[tokio::test]
 async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
     for machine in ["q35", "pc"] {
         let root = tempfile::tempdir().unwrap();

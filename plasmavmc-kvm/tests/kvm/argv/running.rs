@@ -25,6 +25,7 @@ impl RunningQemu {
     /// Starts QEMU in this VM's directory, and waits until it has greeted.
     pub async fn start(line: &CommandLine, vms: &Path) -> Self {
         let directory = RuntimeDirectory::create(vms, id()).unwrap();
+        directory.share_with_qemu(None).unwrap();
         let log = directory.path().join(file::QEMU_LOG);
         let child = Command::new("qemu-system-x86_64")
             .args(&line.arguments)

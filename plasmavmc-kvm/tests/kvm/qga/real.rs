@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use plasmavmc_kvm::channel::{Channel, ChannelOptions, Console};
+use plasmavmc_kvm::channel::{Channel, ChannelOptions};
 use plasmavmc_kvm::qga::{AgentOptions, ExecExit, GuestExec, QgaClient, QgaError};
 use rustix::process::Signal;
 
@@ -31,7 +31,6 @@ fn micro() -> PathBuf {
 struct BootedGuest {
     qemu: TestQemu,
     agent: QgaClient,
-    console: Console,
 }
 
 impl BootedGuest {
@@ -42,13 +41,12 @@ impl BootedGuest {
             sync_timeout: Duration::from_secs(1),
         };
         let agent = QgaClient::attach(listen("qga.sock"), "micro", options);
-        let console = Console::attach(listen("console.sock"), 256 * 1024);
         let (kernel, initrd) = (micro().join("kernel"), micro().join("initrd"));
         let mut args = vec!["-m", "256", "-no-shutdown", "-append", "console=ttyS0 quiet panic=-1"];
         args.extend(["-kernel", kernel.to_str().unwrap(), "-initrd", initrd.to_str().unwrap()]);
         args.extend([
             "-chardev",
-            "socket,id=console,path=console.sock,reconnect=1",
+            "file,id=console,path=console.log",
             "-serial",
             "chardev:console",
         ]);
@@ -60,7 +58,7 @@ impl BootedGuest {
         ]);
         args.extend(["-device", "virtserialport,chardev=qga,name=org.qemu.guest_agent.0"]);
         let qemu = TestQemu::start_in(directory, &args);
-        Self { qemu, agent, console }
+        Self { qemu, agent }
     }
 
     /// Asks until the agent answers, as whoever waits for a guest does.
@@ -72,7 +70,7 @@ impl BootedGuest {
                 Err(error) => assert!(
                     start.elapsed() < BOOT,
                     "{error}; the console said: {}",
-                    String::from_utf8_lossy(&self.console.scrollback())
+                    String::from_utf8_lossy(&std::fs::read(self.qemu.directory().join("console.log")).unwrap())
                 ),
             }
             // QEMU's connection is not there yet: it fails without waiting.
@@ -82,7 +80,6 @@ impl BootedGuest {
 
     async fn close(self) {
         self.agent.close().await;
-        self.console.close().await;
         drop(self.qemu);
     }
 }

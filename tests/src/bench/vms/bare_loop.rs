@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::StreamExt;
+use rustix::fs::{FileType, Mode};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -69,6 +70,9 @@ async fn measure_starts(directory: &Path, arguments: &[String], count: usize, go
 
 async fn start_qemu(directory: PathBuf, arguments: &[String], goal: Goal) -> Result<Child> {
     std::fs::create_dir_all(&directory)?;
+    let input = directory.join(plasmavmc_kvm::file::CONSOLE_INPUT);
+    rustix::fs::mknodat(rustix::fs::CWD, input, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+    std::os::unix::fs::symlink("/dev/null", directory.join(plasmavmc_kvm::file::CONSOLE_OUTPUT))?;
     let (program, arguments) = arguments.split_first().context("no arguments")?;
     let log = std::fs::File::create(directory.join("qemu.log"))?;
     let mut child = Command::new(program)
