@@ -19,8 +19,8 @@ use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 
-pub const FIRMWARE_IS_OPEN: &str =
-    "its UEFI variables or TPM state are stored beside them, and can be moved only while the VM is stopped";
+pub const FIRMWARE_IS_OPEN: &str = "its UEFI variables or TPM state are stored beside its first disk, and can be moved only while the VM is stopped. \
+     Stop it, or move only its other disks";
 
 /// The disk as it is after the move. Its image goes along, because the lowest layer names it by a relative path.
 pub fn moved_disk(disk: &Disk, to: &PoolName) -> Disk {

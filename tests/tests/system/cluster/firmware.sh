@@ -28,6 +28,6 @@ after_failover() {
     plasmavmc vm snapshot revert db one --discard-undo; has one; protected
     plasmavmc backup restore db --discard-undo; has saved; protected
     plasmavmc vm snapshot delete db undo; put moved
-    refuses 'only while the VM is stopped' plasmavmc vm move-disk db spare
+    refuses 'only while the VM is stopped. Stop it, or move only its other disks' plasmavmc vm move-disk db spare
     plasmavmc vm stop db; plasmavmc vm move-disk db spare --allow-unprotected; plasmavmc vm start db; has moved
 }
