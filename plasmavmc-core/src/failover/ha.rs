@@ -142,7 +142,8 @@ pub fn default_replica_obstacle(view: &ClusterView, spec: &VmSpec, voters: usize
     replicated_spec(view, &converted.ok()?, voters)?;
     match spec.raw_disks().next() {
         Some(disk) => Some(format!(
-            "disk {} is raw, and only qcow2 disks are replicated. To convert it, stop and clone the VM",
+            "disk {} is raw, and only qcow2 disks are replicated. To convert it, stop and clone the VM. The clone has \
+             new addresses and a new TPM",
             disk.name
         )),
         None => space_obstacle(view, spec),

@@ -106,7 +106,8 @@ impl<'a> MigrationPlanner<'a> {
         if let Some(disk) = record.value.spec().raw_disks().next().filter(|_| copies_disks) {
             return Err(refused(format!(
                 "its local disk {} is raw, and can be copied only while the VM is off. A cold migration restarts it \
-                 elsewhere. To convert the disk to qcow2, stop and clone the VM",
+                 elsewhere. To convert the disk to qcow2, stop and clone the VM. The clone has new addresses and a \
+                 new TPM",
                 disk.name
             )));
         }

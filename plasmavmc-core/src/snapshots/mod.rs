@@ -298,7 +298,7 @@ impl<'a> VmDisks<'a> {
         } else if let Some(disk) = raw {
             let message = format!(
                 "disk {} of VM {name} is raw, but moves, scrubs, snapshots and backups require qcow2. Stop and clone the \
-                 VM to convert its disks",
+                 VM to convert its disks. The clone has new addresses and a new TPM",
                 disk.name
             );
             return Err(rejection(Reason::DiskIsRaw, message).with_detail("vm", name));

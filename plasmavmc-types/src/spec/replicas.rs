@@ -26,7 +26,7 @@ pub(super) fn validate_replicas(fields: &VmSpecFields, checks: &mut Validator) {
         let is_raw_volume = disk.format == DiskFormat::Raw && disk.own_volume().is_some();
         checks.require(!is_raw_volume, field("format"), || {
             "is raw, but only qcow2 disks are replicated: use qcow2 for a new disk. To convert an existing one, stop \
-             and clone the VM"
+             and clone the VM. The clone has new addresses and a new TPM"
                 .to_owned()
         });
         checks.require(disk.cache != DiskCache::Unsafe, field("cache"), || {

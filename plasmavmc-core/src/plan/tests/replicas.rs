@@ -109,7 +109,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
         let told = crate::failover::ha::default_replica_obstacle(&cluster.view, &spec, voters);
         let is_raw = spec.raw_disks().next().is_some();
         let shortage = match is_raw {
-            true => "To convert it, stop and clone the VM",
+            true => "To convert it, stop and clone the VM. The clone has new addresses and a new TPM",
             false => "they may grow to 8 MiB in pool default, and h2 has 7 MiB free",
         };
         assert_eq!(
