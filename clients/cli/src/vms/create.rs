@@ -13,7 +13,7 @@ use super::file::merge_file;
 use super::inspect::fetch_vm;
 use super::milestone::wait_for_milestone;
 use super::ssh::shell_quote;
-use super::{exposed_ports, guest};
+use super::{exposed_ports, guest, replica_limits};
 use crate::args::{BootMilestone, CreateArgs, GuestArgs, HardwareArgs, OutputFormat, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -119,6 +119,7 @@ async fn create_and_wait(
     if requested_replicas == 0 {
         print_replication_hint(context, &vm);
     }
+    replica_limits::print_new(context, None, vm.spec.as_ref());
     let without_ssh = vm.spec.as_ref().and_then(ssh_blocked_hint);
     if let Some(note) = &without_ssh {
         context.print_note(note);

@@ -13,6 +13,7 @@ mod kept_disks;
 mod milestone;
 mod power;
 mod proxy;
+mod replica_limits;
 mod rolling;
 mod screen;
 mod set;

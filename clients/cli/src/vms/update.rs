@@ -15,10 +15,10 @@ use prost_types::FieldMask;
 use tonic::Code;
 
 use super::create::{set_hardware, set_policy};
-use super::exposed_ports;
 use super::file::merge_file;
 use super::inspect::fetch_vm;
 use super::set::{SpecUpdate, set_fields};
+use super::{exposed_ports, replica_limits};
 use crate::args::{HardwareArgs, NewSize, UpdateArgs, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
@@ -44,6 +44,7 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
             request_id: context.request_id(),
         };
         let vm = context.call(&action, request).await?;
+        replica_limits::print_new(context, None, vm.spec.as_ref());
         return wait_until_applied(context, vm, &args).await;
     }
     let changes = field_assignments(&args);
@@ -134,7 +135,7 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
         generation: args.generation.unwrap_or(vm.generation),
         request_id: context.request_id(),
     };
-    let vm = context.call(action, request).await?;
+    let updated: Vm = context.call(action, request).await?;
     for disk in spec.disks.iter().filter(|disk| args.remove.contains(&disk.name)) {
         if let Some(Location::Volume(kept)) = disk.location.as_ref().and_then(|it| it.location.as_ref()) {
             context.print_note(&format!(
@@ -144,7 +145,8 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
             ));
         }
     }
-    Ok(vm)
+    replica_limits::print_new(context, Some(&spec), updated.spec.as_ref());
+    Ok(updated)
 }
 
 fn change_name_and_size(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {

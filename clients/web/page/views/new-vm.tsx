@@ -283,6 +283,7 @@ export function NewVm() {
                   <Field label="Pool" options={[...pools].map((name) => [name, name])} {...form.field('pool')} />
                   <Field
                     label="Disk replication"
+                    hint="With a replica, TRIM works only for Linux on SCSI."
                     options={[
                       ['', 'automatic (if space allows)'],
                       ['2', 'on'],

@@ -112,7 +112,7 @@ export function Options({ vm }: { vm: Vm }) {
           <Field
             label="Replica of the disks"
             options={REPLICAS}
-            hint="Failover needs a replica or shared storage."
+            hint="Failover needs a replica or shared storage. With a replica, TRIM works only for Linux on SCSI."
             {...form.field('replicas')}
           />
         </div>

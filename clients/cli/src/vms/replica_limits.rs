@@ -1,0 +1,68 @@
+//! What a user should know when a VM gets a replica, or a replicated VM changes.
+
+use plasmavmc_proto::api::{Disk, DiskBus, DiskDiscard, GuestOs, VmSpec};
+
+use crate::context::Context;
+
+/// Prints the limits that apply to `new`, and did not apply to `old`.
+pub(super) fn print_new(context: &Context, old: Option<&VmSpec>, new: Option<&VmSpec>) {
+    let known = old.map(limits).unwrap_or_default();
+    for note in new.map(limits).unwrap_or_default() {
+        if !known.contains(&note) {
+            context.print_note(&note);
+        }
+    }
+}
+
+fn limits(spec: &VmSpec) -> Vec<String> {
+    let mut notes = Vec::new();
+    if spec.replicas > 1 {
+        notes.extend(trim_note(spec));
+    }
+    notes
+}
+
+fn trim_note(spec: &VmSpec) -> Option<String> {
+    const LIMIT: &str = "with a replica, space that the guest frees (TRIM) does not return to the pools";
+    let is_trimmed = |disk: &&Disk| !disk.read_only && disk.discard() != DiskDiscard::Ignore;
+    let mut disks = spec.disks.iter().filter(is_trimmed);
+    if spec.os() == GuestOs::Windows {
+        return disks.next().map(|_| LIMIT.to_owned());
+    }
+    let disk = disks.find(|disk| disk.bus() != DiskBus::VirtioScsi)?;
+    Some(format!(
+        "{LIMIT}; for Linux, it does after \"plasmavmc vm update {} --set 'disks[{}].bus=virtio_scsi'\" and a restart",
+        spec.name, disk.name
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replicated(bus: DiskBus) -> VmSpec {
+        let disk = Disk {
+            name: "root".to_owned(),
+            bus: bus.into(),
+            ..Disk::default()
+        };
+        VmSpec {
+            name: "db".to_owned(),
+            disks: vec![disk],
+            replicas: 2,
+            ..VmSpec::default()
+        }
+    }
+
+    #[test]
+    fn the_user_is_told_where_trim_frees_nothing() {
+        let mut spec = replicated(DiskBus::VirtioBlk);
+        assert!(limits(&spec)[0].contains("vm update db --set 'disks[root].bus=virtio_scsi'"));
+        spec.replicas = 1;
+        assert!(limits(&spec).is_empty());
+        let mut spec = replicated(DiskBus::VirtioScsi);
+        assert!(limits(&spec).is_empty());
+        spec.set_os(GuestOs::Windows);
+        assert!(limits(&spec)[0].ends_with("does not return to the pools"));
+    }
+}
