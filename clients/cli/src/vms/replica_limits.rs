@@ -1,6 +1,6 @@
 //! What a user should know when a VM gets a replica, or a replicated VM changes.
 
-use plasmavmc_proto::api::{Disk, DiskBus, DiskDiscard, GuestOs, VmSpec};
+use plasmavmc_proto::api::{Disk, DiskBus, DiskDiscard, Firmware, GuestOs, VmSpec};
 
 use crate::context::Context;
 
@@ -18,8 +18,20 @@ fn limits(spec: &VmSpec) -> Vec<String> {
     let mut notes = Vec::new();
     if spec.replicas > 1 {
         notes.extend(trim_note(spec));
+        notes.extend(firmware_note(spec).map(str::to_owned));
     }
     notes
+}
+
+fn firmware_note(spec: &VmSpec) -> Option<&'static str> {
+    if spec.tpm {
+        return Some(
+            "a failover can lose the last changes to the TPM and the UEFI variables, although it keeps later disk \
+             writes: keep the recovery keys of encrypted disks outside the VM",
+        );
+    }
+    (spec.firmware() != Firmware::Bios)
+        .then_some("a failover can lose the last changes to the UEFI variables, such as a new boot entry")
 }
 
 fn trim_note(spec: &VmSpec) -> Option<String> {
@@ -52,6 +64,17 @@ mod tests {
             replicas: 2,
             ..VmSpec::default()
         }
+    }
+
+    #[test]
+    fn the_user_is_told_that_firmware_state_follows_with_a_delay() {
+        let mut spec = replicated(DiskBus::VirtioScsi);
+        spec.set_firmware(Firmware::Uefi);
+        assert!(limits(&spec)[0].contains("changes to the UEFI variables"));
+        spec.tpm = true;
+        assert!(limits(&spec)[0].contains("keep the recovery keys"));
+        spec.replicas = 1;
+        assert!(limits(&spec).is_empty());
     }
 
     #[test]

@@ -304,7 +304,11 @@ export function NewVm() {
                   {...form.field('host')}
                 />
                 <Check label="UEFI instead of BIOS" {...form.field('uefi')} />
-                <Check label="TPM 2.0" {...form.field('tpm')} />
+                <Check
+                  label="TPM 2.0"
+                  hint="Keep the recovery keys of encrypted disks: a failover can lose the last changes to the TPM."
+                  {...form.field('tpm')}
+                />
                 <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
               </details>
               {pull.value && (

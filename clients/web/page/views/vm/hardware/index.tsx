@@ -91,7 +91,11 @@ const editFirmware = (vm: Vm) =>
           hint="An installed system may not boot with another one."
           {...form.field('firmware')}
         />
-        <Check label="TPM 2.0" {...form.field('tpm')} />
+        <Check
+          label="TPM 2.0"
+          hint="Keep the recovery keys of encrypted disks: a failover can lose the last changes to the TPM."
+          {...form.field('tpm')}
+        />
         <Check label="Windows" hint="Hyper-V enlightenments, local time, and a tablet." {...form.field('os')} />
         <Check label="Screen" {...form.field('display')} />
         <Check label="Watchdog device" {...form.field('watchdog')} />
