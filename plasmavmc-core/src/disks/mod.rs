@@ -192,7 +192,8 @@ pub enum Action {
     Checkpoint(SealPurpose),
     /// Seal one disk here, so that its active layer can be merged into this one.
     Seal(LayerName),
-    /// Record checksums for some time.
+    /// Record checksums for some time. If the layer reads a part of a cluster from damaged data, that is repaired
+    /// instead, or else the cluster gets the entry [`compare::LOST`].
     Record(LayerName, Urgency),
     /// Compare the checksums of a layer with those that other hosts have for this seal: see [`compare`].
     Compare(LayerName, OperationId, Vec<HostId>),

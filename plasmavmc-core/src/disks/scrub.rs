@@ -113,6 +113,12 @@ impl Scrubber {
         }
     }
 
+    /// Other work has repaired so many clusters. The scrub that follows reports them.
+    pub fn add_repaired(&mut self, layer: &LayerName, clusters: u64) {
+        self.found.disks.extend((clusters > 0).then(|| layer.disk.clone()));
+        self.found.repaired_bytes += clusters * CLUSTER_BYTES;
+    }
+
     fn report(&self, scrub: &Scrub, last: Option<&ScrubReport>, now_ms: u64) -> Action {
         let failure = scrub.end.clone().flatten();
         // A repair gets a second try. If the drive fails every write, the replica is rebuilt, or the VM leaves it.

@@ -160,6 +160,28 @@ fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_no
 }
 
 #[test]
+fn a_repair_before_checksums_are_recorded_causes_a_scrub_that_reports_it() {
+    let (cluster, mut owner) = (running(), Owner::default());
+    round(&mut owner, &cluster, 1, |action| match action {
+        Action::Inspect => Outcome::Inspected(files(1, false)),
+        Action::Record(..) => Outcome::Repaired {
+            clusters: 1,
+            obsolete: 0,
+            has_asked_all: true,
+        },
+        _ => Outcome::Done,
+    });
+    assert!(!owner.has_checked_layers());
+    let actions = round(&mut owner, &cluster, 1, |action| match action {
+        Action::Inspect => Outcome::Inspected(Vec::new()),
+        _ => Outcome::Done,
+    });
+    let is_reported =
+        |it: &Action| matches!(it, Action::ReportScrub { report, .. } if report.repaired_bytes == CLUSTER_BYTES);
+    assert!(actions.iter().any(is_reported), "{actions:?}");
+}
+
+#[test]
 fn the_checkpoint_after_a_repair_is_tried_ever_less_often_until_it_succeeds() {
     let (mut cluster, mut owner) = (replicated(), Owner::default());
     let report = ScrubReport {

@@ -281,6 +281,12 @@ impl Owner {
             Action::Compare(layer, ..) => return self.record_comparison(input, layer, outcome),
             Action::Merge(merge) => self.record_merge(merge, &outcome),
             Action::Seal(_) => self.round.has_sealed = true,
+            Action::Record(layer, _) => {
+                if let Outcome::Repaired { clusters, .. } = outcome {
+                    self.scrub.add_repaired(layer, clusters);
+                    self.end_round(0);
+                }
+            }
             Action::Checkpoint(_) => {
                 self.round.has_sealed = true;
                 self.checkpoints.last_at_ms = Some(input.now_ms);

@@ -140,6 +140,22 @@ pub fn note_damage(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transac
     })
 }
 
+/// Records that a resync has repaired so many bytes of a disk on the host that sends it. A scrub has to follow.
+pub fn record_repair(
+    view: &ClusterView,
+    vm: VmId,
+    host: HostId,
+    disk: &ShortName,
+    bytes: u64,
+    now_ms: u64,
+) -> Option<Transaction> {
+    let last = last_report(view, vm, host).cloned();
+    let mut report = last.or_else(|| empty_report(view, vm, host)).filter(|_| bytes > 0)?;
+    report.disks.insert(disk.clone());
+    (report.repaired_bytes, report.finished_at_ms, report.is_outdated) = (bytes, now_ms, true);
+    record(view, vm, host, &report, true)
+}
+
 /// Precedes a change of a sealed layer's checksums. A backup may have read what was wrong there, so the next one
 /// reads everything.
 pub fn note_wrong_checksums(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transaction> {

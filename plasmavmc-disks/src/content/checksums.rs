@@ -37,6 +37,8 @@ const PAGE_CLUSTERS: u64 = PAGE_BYTES / ENTRY_BYTES;
 const COMPLETE: u64 = u64::MAX;
 /// Where the first page says whether other hosts have the same entries.
 const COMPARED_OFFSET: u64 = 8;
+/// So many clusters are verified at once in the layers below one that is recorded.
+const PARTIAL_CLUSTERS: usize = 1024;
 /// An interruption repeats at most so many reads.
 const SAVE_AFTER_READS: usize = 128;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -241,7 +243,7 @@ impl ChecksumTable {
             .transpose()
     }
 
-    /// How many clusters the sender of a layer has called damaged, until its checksums are recorded.
+    /// How many clusters of a layer are known to be damaged, until its checksums are recorded.
     pub fn count_lost(&self) -> io::Result<u64> {
         let (mut next, mut lost) = (self.open_incomplete()?.map(|_| 0), 0);
         while let Some(entries) = next.map(|from| self.read_from(from)).transpose()? {
@@ -324,10 +326,24 @@ pub struct Recording {
     table: ChecksumTable,
     /// Sorted. `true`: they were discarded.
     ranges: VecDeque<(Range<u64>, bool)>,
+    /// Those that the layer has only in part, sorted. Their checksums also cover data of the layers below.
+    partial: VecDeque<u64>,
     reads: usize,
 }
 
 impl Recording {
+    /// Takes the next clusters that the layer has only in part. Empty at the end.
+    pub fn take_partial(&mut self) -> Vec<u64> {
+        let count = self.partial.len().min(PARTIAL_CLUSTERS);
+        self.partial.drain(..count).collect()
+    }
+
+    /// Whether the next read may include a cluster that [`Self::take_partial`] has not returned yet.
+    pub fn is_at_partial(&self) -> bool {
+        let next = self.ranges.front().zip(self.partial.front());
+        next.is_some_and(|((range, _), cluster)| *cluster < range.start + RUN_CLUSTERS as u64)
+    }
+
     /// Whether an interruption now would lose no progress.
     pub fn is_saved(&self) -> bool {
         self.reads.is_multiple_of(SAVE_AFTER_READS)
@@ -403,6 +419,7 @@ impl SealedLayer {
             .await
             .map_err(ReplicaError::io("read", &table.0))?;
         let mut ranges = VecDeque::<(Range<u64>, bool)>::new();
+        let (first, mut partial, mut was_present) = (next, VecDeque::new(), false);
         let mut add = |range: Range<u64>, is_discarded| {
             let range = range.start.max(next)..range.end;
             next = next.max(range.end);
@@ -414,6 +431,12 @@ impl SealedLayer {
         };
         self.tools
             .map(&self.alone.0, &self.alone.1, |extent| {
+                let is_edge = std::mem::replace(&mut was_present, extent.present) != extent.present;
+                let cluster = extent.start / CLUSTER_BYTES;
+                let is_new = cluster >= first && partial.back() != Some(&cluster);
+                if is_edge && is_new && !extent.start.is_multiple_of(CLUSTER_BYTES) {
+                    partial.push_back(cluster);
+                }
                 for (bytes, is_discarded) in extent.changed_clusters() {
                     add(bytes.start / CLUSTER_BYTES..bytes.end / CLUSTER_BYTES, is_discarded);
                 }
@@ -422,6 +445,7 @@ impl SealedLayer {
         Ok(Recording {
             table,
             ranges,
+            partial,
             reads: 0,
         })
     }
@@ -456,7 +480,7 @@ impl SealedLayer {
                     .map(checksum)
                     .chain(std::iter::repeat(DISCARDED));
                 let clusters = Vec::from_iter(range.start..end);
-                // The sender of this layer may have said that a cluster is damaged.
+                // The sender of this layer may have said that a cluster is damaged, or it includes damage from below.
                 let known = Expected(vec![Source::Table(table.open()?)]).entries(&clusters)?;
                 let entries = clusters.into_iter().zip(entries);
                 table.write(&Vec::from_iter(

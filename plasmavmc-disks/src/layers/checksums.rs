@@ -1,6 +1,7 @@
 //! The checksums of the sealed layers of one disk: records, compares and verifies them, and plans repairs.
 //!
-//! Must never: change an entry before the store says so; take the VM's lock to answer a comparison.
+//! Must never: change an entry before the store says so; take the VM's lock to answer a comparison; record the checksum
+//! of a cluster that is read in part from damaged data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -8,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::disks::compare::{self, Comparison, DISCARDED, Verdict, Version};
+use plasmavmc_core::disks::compare::{self, Comparison, DISCARDED, LOST, Verdict, Version};
 use plasmavmc_core::disks::{Checksums, Urgency, Verification};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
@@ -43,6 +44,24 @@ pub(crate) struct SealedLayers<'a> {
     disk: &'a Disk,
     /// What the paths of the tables begin with.
     tables: PathBuf,
+}
+
+/// Clusters that a layer without checksums has only in part, and whose rest it reads from damaged data.
+#[derive(Debug)]
+pub(super) struct InheritedDamage {
+    pub tag: String,
+    /// The layer whose table has these entries.
+    pub below: String,
+    pub damaged: Checksums,
+}
+
+/// How a slice of recording has ended.
+#[derive(Debug)]
+pub(super) enum Recorded {
+    All,
+    Partly,
+    /// It goes on after a repair and [`SealedLayers::mark_lost`].
+    UpTo(InheritedDamage),
 }
 
 /// Removes all other tables from the directories of these.
@@ -161,23 +180,98 @@ impl<'a> SealedLayers<'a> {
         Ok(used)
     }
 
-    /// Records checksums for one slice, and returns whether the layer has all. No seal may be under way.
-    pub(super) async fn record(&self, tag: &str, urgency: Urgency) -> Result<bool, DisksError> {
+    /// Records checksums for one slice. No seal may be under way.
+    pub(super) async fn record(&self, tag: &str, urgency: Urgency) -> Result<Recorded, DisksError> {
         self.paths.flush_layers(self.disk, vec![tag.to_owned()]).await?;
         let mut layer = self.open(tag).await?;
         let mut recording = layer.begin_recording(self.table(tag)).await?;
         let (began, mut pacer) = (Instant::now(), Pacer::new(self.disks));
-        while layer.record(&mut recording).await? {
+        let recorded = loop {
+            if recording.is_at_partial()
+                && let Some(found) = Box::pin(self.find_damage_below(tag, recording.take_partial())).await?
+            {
+                break Recorded::UpTo(found);
+            }
+            if !layer.record(&mut recording).await? {
+                break Recorded::All;
+            }
             if began.elapsed() > SLICE && recording.is_saved() {
-                layer.close().await;
-                return Ok(false);
+                break Recorded::Partly;
             }
             if urgency != Urgency::Urgent {
                 pacer.pace().await;
             }
-        }
+        };
         layer.close().await;
-        Ok(true)
+        Ok(recorded)
+    }
+
+    /// Verifies what is below these sorted clusters of a layer, unless they are marked as lost.
+    async fn find_damage_below(
+        &self,
+        tag: &str,
+        mut clusters: Vec<u64>,
+    ) -> Result<Option<InheritedDamage>, DisksError> {
+        let known = self.table(tag).entries(clusters.clone()).await?;
+        clusters.retain(|cluster| known.get(cluster) != Some(&LOST));
+        let chain = self.chain(tag).await?;
+        let expected = self.expected(&chain[1..]).await?;
+        let mut entries = blocking_io(move || expected.entries(&clusters)).await?;
+        for layer in &chain[1..] {
+            let unchecked = Vec::from_iter(entries.keys().copied());
+            let [intact, damaged] = self.check_clusters(layer_tag(layer), &unchecked).await?;
+            if !damaged.is_empty() {
+                entries.retain(|cluster, _| damaged.contains(cluster));
+                return Ok(Some(InheritedDamage {
+                    tag: tag.to_owned(),
+                    below: layer_tag(layer).to_owned(),
+                    damaged: entries,
+                }));
+            }
+            entries.retain(|cluster, _| !intact.contains(cluster));
+        }
+        Ok(None)
+    }
+
+    /// The first damage that those layers of a chain inherit whose checksums are not recorded yet, from the bottom up.
+    pub(super) async fn find_inherited_damage(
+        &self,
+        chain: &[VolumeLayer],
+    ) -> Result<Option<InheritedDamage>, DisksError> {
+        for layer in chain.iter().rev().skip(1) {
+            let (tag, table) = (layer_tag(layer), self.table(layer_tag(layer)));
+            if table.run_io(ChecksumTable::state).await?.is_some() {
+                continue;
+            }
+            let opened = self.open(tag).await?;
+            let mut recording = opened.begin_recording(table).await?;
+            opened.close().await;
+            loop {
+                let clusters = recording.take_partial();
+                if clusters.is_empty() {
+                    break;
+                }
+                if let Some(found) = self.find_damage_below(tag, clusters).await? {
+                    return Ok(Some(found));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives the clusters whose damage a repair has left an entry that no data matches. So they stay damaged, also
+    /// through merges and further small writes, until a layer has all of such a cluster.
+    pub(super) async fn mark_lost(&self, found: &InheritedDamage) -> Result<(), DisksError> {
+        let clusters = Vec::from_iter(found.damaged.keys().copied());
+        let [_, left] = self.check_clusters(&found.below, &clusters).await?;
+        let lost = Vec::from_iter(left.into_iter().map(|cluster| (cluster, LOST)));
+        if !lost.is_empty() {
+            self.disks.request_scrub(self.vm).await?;
+            self.table(&found.tag)
+                .run_io(move |table| table.write_durably(&lost))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Verifies a layer for one slice. The caller may cancel this at any time.

@@ -14,6 +14,7 @@ use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
+use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Disk, ReplicaState, ShortName, VmId};
 
 use super::checksums::SealedLayers;
@@ -104,6 +105,45 @@ impl Verifier {
             layers: layers.to_vec(),
             expected: Arc::new(expected),
         })
+    }
+
+    /// Fails if a layer without checksums reads a part of a cluster from damaged data. [`Self::mend`] cannot see that.
+    pub async fn check_unrecorded(&self) -> Result<(), DisksError> {
+        if self.layers.len() < 2 {
+            return Ok(());
+        }
+        let sealed = SealedLayers::new(&self.disks, self.vm, &self.paths, &self.disk).await?;
+        let Some(found) = Box::pin(sealed.find_inherited_damage(&self.layers)).await? else {
+            return Ok(());
+        };
+        self.disks.request_scrub(self.vm).await?;
+        Err(self.damage_error(found.damaged.into_keys().next().unwrap_or_default()))
+    }
+
+    /// Repairs such damage instead, or else marks its clusters as lost. The caller does not hold the VM's lock.
+    pub async fn repair_unrecorded(&mut self) -> Result<(), DisksError> {
+        if self.layers.len() < 2 {
+            return Ok(());
+        }
+        let (disks, vm, name) = (&self.disks, self.vm, &self.disk.name);
+        let sealed = SealedLayers::new(disks, vm, &self.paths, &self.disk).await?;
+        while let Some(found) = Box::pin(sealed.find_inherited_damage(&self.layers)).await? {
+            disks.request_scrub(vm).await?;
+            let fetched = disks.fetch_clusters(vm, name, &found.damaged).await;
+            if !fetched.has_asked_all && fetched.clusters.len() < found.damaged.len() {
+                return Err(self.damage_error(found.damaged.into_keys().next().unwrap_or_default()));
+            }
+            let _lock = disks.context.vm_locks.lock(vm).await;
+            let plans = Box::pin(sealed.plan_repair(&found.below, &found.damaged, fetched.clusters)).await?;
+            let left = sealed.repair(&found.below, &found.damaged, plans).await?;
+            sealed.mark_lost(&found).await?;
+            let bytes = (found.damaged.len() - left.len()) as u64 * CLUSTER_BYTES;
+            disks
+                .commit_change(|view| Ok(scrub::record_repair(view, vm, disks.host, name, bytes, wall_ms())))
+                .await?;
+            self.expected = Arc::new(sealed.expected(&self.layers).await?);
+        }
+        Ok(())
     }
 
     /// Passes on the result of a read. A scrub repairs a cluster that cannot be read, too.

@@ -378,7 +378,8 @@ impl LayerSender<'_> {
         let read = |volume: &Path| newest.map_or(Ok(Vec::new()), |newest| layers::read_chain_from(volume, &newest));
         let (chain, tools) = (self.paths.run_io(disk, read).await?, deps.disks.disk_tools());
         let mut reader = tools.open_delta(disk, &self.paths.0, &chain, layers.len()).await?;
-        let verifier = Verifier::new(&deps.disks, self.target.vm, &self.paths, disk, &chain).await?;
+        let mut verifier = Verifier::new(&deps.disks, self.target.vm, &self.paths, disk, &chain).await?;
+        Box::pin(verifier.repair_unrecorded()).await?;
         let header = LayerHeader {
             disk: disk.name.to_string(),
             seal: transfer.map(|transfer| transfer.seal.to_string()),

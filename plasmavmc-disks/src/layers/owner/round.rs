@@ -27,7 +27,7 @@ use tokio::time::sleep;
 
 use crate::content::checksums::ChecksumTable;
 use crate::content::overlap::Overlap;
-use crate::layers::checksums::{SealedLayers, remove_unused_tables};
+use crate::layers::checksums::{Recorded, SealedLayers, remove_unused_tables};
 use crate::layers::seal::seal_chain;
 use crate::layers::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id, open_chains};
 use crate::locks::VmDiskLock;
@@ -141,6 +141,7 @@ impl<'a> Round<'a> {
             Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer).await,
             Action::Merge(merge) if merge.step != MergeStep::MoveChecksums => return self.continue_merge(merge).await,
             _ if !self.lock().await? => return Ok(Outcome::Interrupted),
+            Action::Record(layer, urgency) => return self.record(layer, *urgency).await,
             Action::Merge(merge) if merge.checks_lower && !self.check_lower(merge).await? => {
                 return Ok(Outcome::Interrupted);
             }
@@ -161,11 +162,6 @@ impl<'a> Round<'a> {
             Action::Inspect => return self.inspect().await.map(Outcome::Inspected),
             Action::Seal(below) => self.seal(below).await.map(|()| true)?,
             Action::ReleasePins => self.disks.release_pins_if_due(self.vm).await.map(|()| true)?,
-            Action::Record(layer, urgency) => {
-                let _slot = take_slot(&owners.merge_slots, *urgency)?;
-                let sealed = self.sealed(&layer.disk).await?;
-                self.unless_needed(sealed.record(&layer.tag, *urgency)).await? == Some(true)
-            }
             Action::Compare(layer, seal, peers) => {
                 let sealed = self.sealed(&layer.disk).await?;
                 let compared = self.unless_needed(sealed.compare(&layer.tag, *seal, peers)).await?;
@@ -487,6 +483,28 @@ impl<'a> Round<'a> {
         };
         self.merge = Some(merging);
         Ok(if is_done? { Outcome::Done } else { Outcome::Interrupted })
+    }
+
+    async fn record(&mut self, layer: &LayerName, urgency: Urgency) -> Result<Outcome, DisksError> {
+        let found = {
+            let _slot = take_slot(&self.disks.owners.merge_slots, urgency)?;
+            let sealed = self.sealed(&layer.disk).await?;
+            match self.unless_needed(sealed.record(&layer.tag, urgency)).await? {
+                Some(Recorded::All) => return Ok(Outcome::Done),
+                Some(Recorded::Partly) | None => return Ok(Outcome::Interrupted),
+                Some(Recorded::UpTo(found)) => found,
+            }
+        };
+        let below = LayerName {
+            disk: layer.disk.clone(),
+            tag: found.below.clone(),
+        };
+        let repaired = Box::pin(self.repair(&below, &found.damaged, &[])).await;
+        // Also after a failure, because a drive that fails every write must not keep the layer without checksums.
+        if !matches!(repaired, Ok(Outcome::Interrupted)) {
+            self.sealed(&layer.disk).await?.mark_lost(&found).await?;
+        }
+        repaired
     }
 
     async fn repair(

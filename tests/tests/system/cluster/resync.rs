@@ -180,9 +180,27 @@ mod slow {
                 create --disk pool=default,size=8M; io 1 'write -P 1 0 4M'; plasmavmc vm snapshot create db one; scrub
                 damage 1 2; io 1 'write -P 2 2052k 4k'
                 plasmavmc vm snapshot create db two; plasmavmc vm snapshot delete db one
-                soon says 'damaged and not repaired, from 2048 to 2112 KiB' plasmavmc cluster status; soon layers . 1"#;
+                soon says 'damaged and not repaired, from 2048 to 2112 KiB' plasmavmc cluster status; soon layers . 1
+
+                # The old cluster is gone by now. Only a write of the whole cluster ends the damage.
+                refuses 'from 2048 to 2112 KiB' scrub; refuses 'damaged at 2048 KiB' plasmavmc vm export db out
+                plasmavmc vm snapshot delete db two; soon io 1 'write -P 3 2056k 4k'
+                refuses 'from 2048 to 2112 KiB' scrub; soon layers . 1; refuses 'from 2048 to 2112 KiB' scrub
+                soon io 1 'write -P 4 2M 64k'; soon says 'no damage' scrub"#;
             let (functions, _) = DAMAGE.split_once("create ").unwrap_or_default();
             script(cluster, 0, &format!("{functions}{steps}")).await
+        });
+    }
+
+    #[test]
+    fn a_resync_repairs_the_damage_beside_a_write_before_it_sends_that_cluster() {
+        with_a_witness(async |cluster, _| {
+            // The replica is out of sync after this start, so no comparison is possible.
+            let steps = "plasmavmc vm stop db --force; damage 1 2; soon io 1 'write -P 7 2052k 4k'
+                plasmavmc vm start db; protected; soon identical
+                for host in 1 2; do soon io $host 'read -P 1 2M 4k' -rU; soon io $host 'read -P 7 2052k 4k' -rU; done
+                soon says '64 KiB were damaged on host h1' plasmavmc events";
+            script(cluster, 0, &format!("{DAMAGE}{steps}")).await
         });
     }
 
@@ -210,7 +228,7 @@ mod slow {
     #[test]
     fn damage_that_a_killed_guest_has_copied_up_is_replaced_from_the_replica() {
         after_a_write_beside_damage(
-            "plasmavmc vm stop db --force; refuses 'KiB repaired' plasmavmc vm scrub db
+            "plasmavmc vm stop db --force; grep 'KiB repaired' <<<$(plasmavmc vm scrub db 2>&1)
             soon says 'db was moved from' plasmavmc events; soon identical; protected
             plasmavmc vm start db; has db precious",
         );
