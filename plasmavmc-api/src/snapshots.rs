@@ -102,7 +102,12 @@ impl SnapshotService for Api {
         let backend = self.backend(&request)?;
         let mut request = request.into_inner();
         let key = IdempotencyKey::new("ScrubVm", &std::mem::take(&mut request.request_id), &request)?;
-        to_rpc_result(submit_for_vm(&backend, (&key, &request.id), |_| Ok(DiskTask::Scrub)).await)
+        let work = if request.accept_damage {
+            DiskTask::AcceptDamage
+        } else {
+            DiskTask::Scrub
+        };
+        to_rpc_result(submit_for_vm(&backend, (&key, &request.id), |_| Ok(work.clone())).await)
     }
 
     async fn delete_snapshot(&self, request: Request<DeleteSnapshotRequest>) -> RpcResult<DeleteSnapshotResponse> {

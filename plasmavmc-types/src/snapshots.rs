@@ -117,7 +117,10 @@ pub struct ScrubReport {
     pub finished_at_ms: u64,
     pub checked_bytes: u64,
     pub repaired_bytes: u64,
-    /// Without those that were repaired.
+    /// Damaged data that now counts as right, because a user has asked for that.
+    #[serde(skip_serializing_if = "crate::host::is_zero")]
+    pub accepted_bytes: u64,
+    /// Without those that were repaired or accepted.
     pub damaged_bytes: u64,
     /// The disks in which it has found damaged data, also if that is repaired.
     pub disks: BTreeSet<ShortName>,

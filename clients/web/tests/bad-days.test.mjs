@@ -83,6 +83,13 @@ step('a copy is damaged', async () => {
   );
   await assert.rejects(cli('vm scrub photos'), /damaged/);
   await check('damage', page, 'VM photos has a damaged disk.', 'red', /No intact copy/);
+  await page.opens('photos', 'Snapshots');
+  await page.begins('Accept the damage…');
+  await page.confirmsWith('photos', 'Accept');
+  await page.opensView('Overview');
+  await page.sees('All 4 VMs running. The cluster tolerates a host failure.');
+  await untilIdle();
+  await cli('vm scrub photos');
   await cli('vm delete photos --force --yes');
   await page.sees('All 3 VMs running. The cluster tolerates a host failure.');
 });

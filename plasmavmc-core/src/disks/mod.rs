@@ -204,6 +204,8 @@ pub enum Action {
     /// Fetch the clusters with these checksums from another host, and write them into the layer. A cluster is
     /// *obsolete* if it stays damaged, and a layer with one of these tags has it too.
     Repair(LayerName, Checksums, Vec<String>),
+    /// The same, but a cluster that no host has gets the checksum of what can be read of it.
+    Accept(LayerName, Checksums),
     /// Check that no layer of the disks or of their snapshots is lost.
     CheckFiles,
     /// Store the progress of a scrub, or its result.
@@ -259,6 +261,7 @@ pub enum Outcome {
     Verified(Verification),
     Repaired {
         clusters: u64,
+        accepted: u64,
         obsolete: u64,
         /// Whether every host with a replica has answered.
         has_asked_all: bool,
@@ -372,7 +375,7 @@ impl Owner {
             Action::Report(_) if outcome != Outcome::Done => self.continue_after(RETRY_PAUSE_MS),
             Action::Report(_) => {}
             Action::ReportBacklog(is_behind) => self.round.reported_backlog = Some(*is_behind),
-            Action::Repair(..) => self.record_repair(&outcome),
+            Action::Repair(..) | Action::Accept(..) => self.record_repair(&outcome),
             _ if self.round.is_scrubbing => self.record_scrub(action, outcome),
             _ => self.record_upkeep(input, action, outcome),
         }

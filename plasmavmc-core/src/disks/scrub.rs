@@ -87,6 +87,9 @@ impl Scrubber {
         self.repair
             .take_if(|(layer, _)| files.iter().flat_map(DiskFiles::sealed).all(|(name, _)| name != *layer));
         let (layer, damaged) = self.repair.clone()?;
+        if scrub::accepts_damage(input.view, input.vm, input.host) {
+            return Some(Action::Accept(layer, damaged));
+        }
         let disk = files.iter().find(|disk| disk.name == layer.disk)?;
         let mut newer = disk.successors(&layer.tag, trusted);
         newer.retain(|tag| {
@@ -229,15 +232,21 @@ impl Owner {
         // Others have had the disks meanwhile.
         (self.round.files, self.round.is_settled) = (None, false);
         let state = &mut self.scrub;
-        let (clusters, obsolete, has_asked_all) = match *outcome {
+        let (clusters, accepted, obsolete, has_asked_all) = match *outcome {
             Outcome::Repaired {
                 clusters,
+                accepted,
                 obsolete,
                 has_asked_all,
-            } => (clusters, if has_asked_all { obsolete } else { 0 }, has_asked_all),
+            } => (
+                clusters,
+                accepted,
+                if has_asked_all { obsolete } else { 0 },
+                has_asked_all,
+            ),
             Outcome::Failed(_) => {
                 state.has_repair_failed = true;
-                (0, 0, true)
+                (0, 0, 0, true)
             }
             _ => return,
         };
@@ -245,9 +254,10 @@ impl Owner {
             return;
         };
         state.found.repaired_bytes += clusters * CLUSTER_BYTES;
+        state.found.accepted_bytes += accepted * CLUSTER_BYTES;
         // A scrub that begins later finds the others again.
         if let Some(scrub) = &mut state.current {
-            let left = (damaged.len() as u64).saturating_sub(clusters + obsolete);
+            let left = (damaged.len() as u64).saturating_sub(clusters + accepted + obsolete);
             for start in damaged
                 .keys()
                 .filter(|_| left > 0)
@@ -289,7 +299,10 @@ impl Owner {
             }
             (Action::Compare(layer, ..), Outcome::Compared(Comparison::Done { damaged, undecided })) => {
                 scrub.compared.extend(scrub.at);
-                state.found.differing_bytes += undecided * CLUSTER_BYTES;
+                // The other replicas get accepted data only with their rebuild.
+                if state.found.accepted_bytes == 0 {
+                    state.found.differing_bytes += undecided * CLUSTER_BYTES;
+                }
                 state.add_damage(layer, damaged);
             }
             (Action::Compare(..), Outcome::Compared(_) | Outcome::Failed(_)) => {

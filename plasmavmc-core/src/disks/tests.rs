@@ -141,6 +141,7 @@ fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_no
             }),
             Action::Repair(_, _, newer) => Outcome::Repaired {
                 clusters: 0,
+                accepted: 0,
                 obsolete: u64::from(newer.contains(&upper)),
                 has_asked_all: true,
             },
@@ -160,12 +161,57 @@ fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_no
 }
 
 #[test]
+fn damage_is_accepted_only_on_request_once_it_was_reported_for_every_replica() {
+    for (work, damaged_hosts, accepts) in [
+        (DiskTask::AcceptDamage, &[1, 2][..], true),
+        (DiskTask::AcceptDamage, &[1], false),
+        (DiskTask::AcceptDamage, &[], false),
+        (DiskTask::Scrub, &[1, 2], false),
+    ] {
+        let mut cluster = with_work(replicated(), OperationState::Running, work);
+        let request = cluster.view.operations.keys().next().copied();
+        let report = ScrubReport {
+            replica: Some(ReplicaEpoch::FIRST),
+            damaged_bytes: CLUSTER_BYTES,
+            ..ScrubReport::default()
+        };
+        change(&mut cluster, 1, |points| {
+            points.scrub_request = request;
+            points.scrubs = damaged_hosts
+                .iter()
+                .map(|host| (host_id(*host), report.clone()))
+                .collect();
+        });
+        let actions = round(&mut Owner::default(), &cluster, 0, |action| match action {
+            Action::Inspect => Outcome::Inspected(files(1, true)),
+            Action::Verify(..) => Outcome::Verified(Verification {
+                damaged: [(3, 7)].into(),
+                ..Verification::default()
+            }),
+            Action::Repair(..) | Action::Accept(..) => Outcome::Repaired {
+                clusters: 0,
+                accepted: u64::from(matches!(action, Action::Accept(..))),
+                obsolete: 0,
+                has_asked_all: true,
+            },
+            _ => Outcome::Done,
+        });
+        let result = actions.iter().find_map(|it| match it {
+            Action::ReportScrub { report, .. } => Some((report.accepted_bytes > 0, report.has_damage())),
+            _ => None,
+        });
+        assert_eq!(result, Some((accepts, !accepts)), "{damaged_hosts:?}: {actions:?}");
+    }
+}
+
+#[test]
 fn a_repair_before_checksums_are_recorded_causes_a_scrub_that_reports_it() {
     let (cluster, mut owner) = (running(), Owner::default());
     round(&mut owner, &cluster, 1, |action| match action {
         Action::Inspect => Outcome::Inspected(files(1, false)),
         Action::Record(..) => Outcome::Repaired {
             clusters: 1,
+            accepted: 0,
             obsolete: 0,
             has_asked_all: true,
         },
@@ -278,6 +324,7 @@ fn a_vm_without_a_replica_is_sealed_and_scrubbed_monthly_and_its_damage_is_told(
         }),
         Action::Repair(..) => Outcome::Repaired {
             clusters: 0,
+            accepted: 0,
             obsolete: 0,
             has_asked_all: true,
         },

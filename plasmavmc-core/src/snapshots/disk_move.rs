@@ -186,7 +186,7 @@ impl VmDisks<'_> {
             FIRMWARE_IS_OPEN.to_owned()
         } else if restore_points(self.view, self.id()).replaced.is_some() {
             "snapshot undo cannot go along. Delete it first".to_owned()
-        } else if disk_operations(self.view, self.id()).any(|(_, work)| *work == DiskTask::Scrub) {
+        } else if disk_operations(self.view, self.id()).any(|(_, work)| work.is_scrub()) {
             "a scrub is in progress. Wait for it to finish".to_owned()
         } else if self.vm.disk_copy().is_some() {
             "it is being migrated".to_owned()

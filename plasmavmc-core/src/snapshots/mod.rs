@@ -329,11 +329,11 @@ impl<'a> VmDisks<'a> {
                 Some(replaced) => self.check_has_replaced(&replaced),
                 None => find(self.view, self.id(), snapshot).map(drop),
             },
-            DiskTask::Scrub if !scrub::has_layers(self.view, self.record.value.spec()) => {
+            _ if work.is_scrub() && !scrub::has_layers(self.view, self.record.value.spec()) => {
                 let message = format!("the disks of VM {name} are in Ceph, which scrubs them itself");
                 Err(rejection(Reason::PoolScrubsItself, message))
             }
-            DiskTask::Scrub if self.record.value.spec().is_replicated() && self.vm.replicas.is_none() => {
+            _ if work.is_scrub() && self.record.value.spec().is_replicated() && self.vm.replicas.is_none() => {
                 let message = format!("VM {name} has no replica yet: scrub it when its replicas are in sync");
                 Err(rejection(Reason::ScrubIncomplete, message))
             }

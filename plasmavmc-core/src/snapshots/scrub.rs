@@ -15,6 +15,7 @@ use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
 
 pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
+pub const ACCEPT_REMEDY: &str = "To go on with the damaged data, run a scrub that accepts the damage";
 const DAY_MS: u64 = 24 * 3_600_000;
 /// Between two attempts to repair the same damage.
 const RETRY_AFTER_MS: u64 = 60_000;
@@ -28,13 +29,29 @@ pub fn has_layers(view: &ClusterView, spec: &VmSpec) -> bool {
 }
 
 pub(crate) fn has_operation(view: &ClusterView, vm: VmId) -> bool {
-    disk_operations(view, vm).any(|(_, work)| *work == DiskTask::Scrub)
+    disk_operations(view, vm).any(|(_, work)| work.is_scrub())
 }
 
 /// The operation that waits for all replicas to be scrubbed.
 pub fn requested_by(view: &ClusterView, vm: VmId) -> Option<OperationId> {
     let request = view.vms.get(&vm)?.restore_points.as_ref()?.value.scrub_request;
     request.filter(|id| disk_operations(view, vm).any(|(operation, _)| operation.id == *id))
+}
+
+/// Whether this host is to accept the damage that no other host can repair. Users can accept only what they were told
+/// of. Only the VM's host does it, and the other replicas are then rebuilt from that one.
+pub(crate) fn accepts_damage(view: &ClusterView, vm: VmId, host: HostId) -> bool {
+    let request = requested_by(view, vm);
+    disk_operations(view, vm).any(|(it, work)| Some(it.id) == request && *work == DiskTask::AcceptDamage)
+        && view.vms.get(&vm).is_some_and(|vm| vm.host() == Some(host))
+        && last_report(view, vm, host).is_some_and(|it| it.damaged_bytes > 0)
+        && !has_intact_replica(view, vm)
+}
+
+fn has_intact_replica(view: &ClusterView, vm: VmId) -> bool {
+    let set = ReplicaSet::for_vm(view, vm);
+    let is_intact = |host: HostId| set.is_some_and(|set| set.is_member(host) && !set.is_damaged(host));
+    hosts_with_disks(view, vm).into_iter().any(is_intact)
 }
 
 /// The last scrub of the files that this host has. Without replicas, they move with the VM.
@@ -257,6 +274,12 @@ pub fn outcome(view: &ClusterView, vm: VmId, operation: OperationId) -> Option<R
     results.sort();
     let text = results.join("; ");
     let reports = || hosts.iter().filter_map(|host| last_report(view, vm, *host));
+    let has_accepted = |it: &ScrubReport| it.accepted_bytes > 0 && !it.has_failed();
+    if hosts.len() > 1 && hosts.iter().filter_map(report_of).any(has_accepted) {
+        return Some(Ok(format!(
+            "{text}. Damaged replicas are now rebuilt from the VM's host"
+        )));
+    }
     if reports().any(ScrubReport::has_damage) {
         return failed(Reason::DiskDamaged, format!("{text}. {}", remedy(view, vm)));
     }
@@ -280,6 +303,9 @@ fn describe(report: &ScrubReport) -> String {
             report.repaired_bytes >> 10
         ));
     }
+    if report.accepted_bytes > 0 {
+        parts.push(format!("{} KiB of damaged data accepted", report.accepted_bytes >> 10));
+    }
     if report.damaged_bytes > 0 {
         parts.push(format!("{} KiB damaged and not repaired", report.damaged_bytes >> 10));
         let ranges = report.damaged_ranges.iter();
@@ -301,17 +327,20 @@ fn describe(report: &ScrubReport) -> String {
 
 /// What happens to a VM with damage that is not repaired, or what a person can do.
 pub(super) fn remedy(view: &ClusterView, vm: VmId) -> String {
-    let set = ReplicaSet::for_vm(view, vm);
-    let is_intact = |host: HostId| set.is_some_and(|set| set.is_member(host) && !set.is_damaged(host));
-    if hosts_with_disks(view, vm).into_iter().any(is_intact) {
+    if has_intact_replica(view, vm) {
         return "The damaged replica is rebuilt from the intact one. A VM that is on it moves there first. If it does \
                 not, stop it, and check that its placement rules and the free memory allow that host"
             .to_owned();
     }
-    format!(
+    let text = format!(
         "No intact copy is available to repair it, and snapshots may share the damage. {}",
         backup_remedy(view, vm)
-    )
+    );
+    let has_damaged_data = |host| last_report(view, vm, host).is_some_and(|it| it.damaged_bytes > 0);
+    match hosts_with_disks(view, vm).into_iter().any(has_damaged_data) {
+        true => format!("{text}. {ACCEPT_REMEDY}"),
+        false => text,
+    }
 }
 
 /// A backup verifies what it reads, so the last one that has succeeded is good.

@@ -3,7 +3,8 @@
 //! Each layer has a sparse table with an entry for every cluster that it changes. The entry is the hash of what a guest
 //! would read there at this seal. So a merge only combines two tables, and any host's copy of the data can be verified.
 //!
-//! Must never: replace a checksum by reading its data again; write data that does not match its checksum.
+//! Must never: replace a checksum by reading its data again, unless a user accepts the damage;
+//! write data that does not match its checksum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
@@ -410,6 +411,19 @@ impl SealedLayer {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(None),
             read => Ok(Some(read?).filter(|data| checksum(data) == expected)),
         }
+    }
+
+    /// The data of a cluster, with zeros for the pages that cannot be read.
+    pub async fn salvage(&mut self, cluster: u64) -> io::Result<Vec<u8>> {
+        let start = cluster.saturating_mul(CLUSTER_BYTES);
+        let mut data = vec![0; self.export.nbd.size_bytes.saturating_sub(start).min(CLUSTER_BYTES) as usize];
+        for (index, page) in data.chunks_mut(PAGE_BYTES as usize).enumerate() {
+            match self.export.nbd.read(start + index as u64 * PAGE_BYTES, page).await {
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => page.fill(0),
+                read => read?,
+            }
+        }
+        Ok(data)
     }
 
     /// Continues where an earlier recording has ended.

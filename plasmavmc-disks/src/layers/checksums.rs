@@ -402,6 +402,40 @@ impl<'a> SealedLayers<'a> {
         Ok(plans)
     }
 
+    /// What can be read of these clusters.
+    pub(super) async fn salvage(&self, tag: &str, clusters: &[u64]) -> Result<BTreeMap<u64, Vec<u8>>, DisksError> {
+        let mut salvaged = BTreeMap::new();
+        if !clusters.is_empty() {
+            let mut layer = self.open(tag).await?;
+            for cluster in clusters {
+                salvaged.insert(*cluster, layer.salvage(*cluster).await?);
+            }
+            layer.close().await;
+        }
+        Ok(salvaged)
+    }
+
+    /// Gives damaged clusters these entries. They are no longer suspect, or they would lose the next comparison.
+    pub(super) async fn accept(&self, tag: &str, entries: Vec<(u64, u64)>) -> Result<(), DisksError> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let (disks, vm) = (self.disks, self.vm);
+        disks
+            .commit_change(|view| Ok(scrub::note_wrong_checksums(view, vm, disks.host)))
+            .await?;
+        for layer in self.chain(ACTIVE).await? {
+            let cleared = Vec::from_iter(entries.iter().map(|(cluster, _)| (*cluster, 0)));
+            self.suspects_of(&layer)
+                .run_io(move |table| table.write_durably(&cleared))
+                .await?;
+        }
+        Ok(self
+            .table(tag)
+            .run_io(move |table| table.write_durably(&entries))
+            .await?)
+    }
+
     /// Returns the clusters that are still damaged.
     pub(super) async fn repair(
         &self,

@@ -191,9 +191,10 @@ impl Verifier {
             .disks
             .with_view(|view| (view.host_name(self.disks.host), scrub::backup_remedy(view, self.vm)));
         DisksError::Damaged(format!(
-            "disk {} is damaged at {} KiB on host {host}, and no other host could supply that data. {remedy}",
+            "disk {} is damaged at {} KiB on host {host}, and no other host could supply that data. {remedy}. {}",
             self.disk.name,
-            (cluster * CLUSTER_BYTES) >> 10
+            (cluster * CLUSTER_BYTES) >> 10,
+            scrub::ACCEPT_REMEDY
         ))
     }
 }

@@ -200,7 +200,7 @@ async fn execute_task(operation: &DiskOperation, task: &Task) -> Result<String, 
                 restore::restore_as_new_vm(operation, (*vm, name), work, (target, backup, true)).await
             }
             DiskTask::Move { .. } => disk_move::run(operation, *vm).await,
-            DiskTask::Scrub => scrub::run(operation, *vm).await,
+            DiskTask::Scrub | DiskTask::AcceptDamage => scrub::run(operation, *vm).await,
             DiskTask::Test { target } => restore::test_backup(operation, *vm, target).await,
             // These are run by the RPC that owns their stream.
             DiskTask::Export | DiskTask::Import => Err(host_lost_error()),

@@ -97,6 +97,8 @@ pub enum DiskTask {
     },
     /// Verifies and repairs all replicas.
     Scrub,
+    /// A scrub after which damaged data that no host can repair counts as right.
+    AcceptDamage,
     /// Moves these disks, or all, to another pool.
     Move {
         disks: Vec<ShortName>,
@@ -125,8 +127,12 @@ impl DiskTask {
     pub const fn only_reads(&self) -> bool {
         matches!(
             self,
-            Self::Backup { .. } | Self::Test { .. } | Self::Export | Self::Scrub
+            Self::Backup { .. } | Self::Test { .. } | Self::Export | Self::Scrub | Self::AcceptDamage
         )
+    }
+
+    pub const fn is_scrub(&self) -> bool {
+        matches!(self, Self::Scrub | Self::AcceptDamage)
     }
 
     const fn verb(&self) -> &'static str {
@@ -136,7 +142,7 @@ impl DiskTask {
             Self::Backup { .. } => "backup",
             Self::Restore { .. } | Self::Recreate { .. } | Self::Open { .. } => "restore",
             Self::Test { .. } => "backup-test",
-            Self::Scrub => "scrub",
+            Self::Scrub | Self::AcceptDamage => "scrub",
             Self::Move { .. } => "disk-move",
             Self::Export => "export",
             Self::Import => "import",
@@ -154,6 +160,7 @@ impl DiskTask {
             Self::Snapshot { .. }
             | Self::Revert { .. }
             | Self::Scrub
+            | Self::AcceptDamage
             | Self::Move { .. }
             | Self::Export
             | Self::Import => None,

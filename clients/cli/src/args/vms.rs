@@ -183,6 +183,10 @@ pub enum VmCommand {
     Scrub {
         /// VM name, vmid or ID
         vm: String,
+        /// Keep damaged data that an earlier scrub could not repair, so that backups work again. What cannot be read
+        /// becomes zeros. This cannot be undone
+        #[arg(long)]
+        accept_damage: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },

@@ -67,7 +67,11 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
             allow_unprotected,
             wait,
         } => snapshots::move_disks(context, vm, pool, disks, allow_unprotected, wait).await,
-        VmCommand::Scrub { vm, wait } => snapshots::scrub(context, vm, wait).await,
+        VmCommand::Scrub {
+            vm,
+            accept_damage,
+            wait,
+        } => snapshots::scrub(context, vm, accept_damage, wait).await,
         VmCommand::Snapshot(command) => snapshots::run(context, command).await,
         VmCommand::Export { vm, directory } => export::run(context, &vm, &directory).await,
         VmCommand::Explain(args) => inspect::explain(context, args).await,

@@ -36,9 +36,10 @@ pub async fn move_disks(
     progress::wait_or_detach(context, operation, wait, |ended| format!("{vm}: {}", ended.step)).await
 }
 
-pub async fn scrub(context: &Context, vm: String, wait: WaitArgs) -> Result<(), Failure> {
+pub async fn scrub(context: &Context, vm: String, accept_damage: bool, wait: WaitArgs) -> Result<(), Failure> {
     let request = ScrubVmRequest {
         id: vm.clone(),
+        accept_damage,
         request_id: context.request_id(),
     };
     let operation = context.call(&format!("scrub vm {vm}"), request).await?;

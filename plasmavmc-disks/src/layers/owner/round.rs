@@ -25,7 +25,7 @@ use plasmavmc_types::{Disk, FileKind, OperationId, ShortName, Snapshot, VmId, Vm
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-use crate::content::checksums::ChecksumTable;
+use crate::content::checksums::{ChecksumTable, checksum};
 use crate::content::overlap::Overlap;
 use crate::layers::checksums::{Recorded, SealedLayers, remove_unused_tables};
 use crate::layers::seal::seal_chain;
@@ -138,7 +138,8 @@ impl<'a> Round<'a> {
                 self.files = None;
                 self.report(problem.as_deref()).await?;
             }
-            Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer).await,
+            Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer, false).await,
+            Action::Accept(layer, damaged) => return self.repair(layer, damaged, &[], true).await,
             Action::Merge(merge) if merge.step != MergeStep::MoveChecksums => return self.continue_merge(merge).await,
             _ if !self.lock().await? => return Ok(Outcome::Interrupted),
             Action::Record(layer, urgency) => return self.record(layer, *urgency).await,
@@ -499,7 +500,7 @@ impl<'a> Round<'a> {
             disk: layer.disk.clone(),
             tag: found.below.clone(),
         };
-        let repaired = Box::pin(self.repair(&below, &found.damaged, &[])).await;
+        let repaired = Box::pin(self.repair(&below, &found.damaged, &[], false)).await;
         // Also after a failure, because a drive that fails every write must not keep the layer without checksums.
         if !matches!(repaired, Ok(Outcome::Interrupted)) {
             self.sealed(&layer.disk).await?.mark_lost(&found).await?;
@@ -512,6 +513,7 @@ impl<'a> Round<'a> {
         layer: &LayerName,
         damaged: &Checksums,
         newer: &[String],
+        may_accept: bool,
     ) -> Result<Outcome, DisksError> {
         // The other host takes its lock for this, and may be asking this one at the same time.
         self.files = None;
@@ -520,14 +522,23 @@ impl<'a> Round<'a> {
             return Ok(Outcome::Interrupted);
         }
         let sealed = self.sealed(&layer.disk).await?;
+        let (mut data, mut lost) = (fetched.clusters, Vec::from_iter(damaged.keys().copied()));
+        lost.retain(|cluster| may_accept && fetched.has_asked_all && !data.contains_key(cluster));
+        let Some(salvaged) = self.unless_needed(Box::pin(sealed.salvage(&layer.tag, &lost))).await? else {
+            return Ok(Outcome::Interrupted);
+        };
+        let entries = Vec::from_iter(salvaged.iter().map(|(cluster, data)| (*cluster, checksum(data))));
+        data.extend(salvaged);
         let Some(plans) = self
-            .unless_needed(sealed.plan_repair(&layer.tag, damaged, fetched.clusters))
+            .unless_needed(sealed.plan_repair(&layer.tag, damaged, data))
             .await?
         else {
             return Ok(Outcome::Interrupted);
         };
+        Box::pin(sealed.accept(&layer.tag, entries)).await?;
         let left = sealed.repair(&layer.tag, damaged, plans).await?;
-        let clusters = (damaged.len() - left.len()) as u64;
+        let accepted = lost.iter().filter(|cluster| !left.contains(cluster)).count() as u64;
+        let clusters = (damaged.len() - left.len()) as u64 - accepted;
         let mut obsolete = Checksums::new();
         for tag in newer {
             obsolete.extend(sealed.table(tag).entries(left.clone()).await?);
@@ -535,6 +546,7 @@ impl<'a> Round<'a> {
         tracing::warn!(vm = %self.vm, ?layer, damaged = damaged.len(), repaired = clusters, "a layer is damaged");
         Ok(Outcome::Repaired {
             clusters,
+            accepted,
             obsolete: obsolete.len() as u64,
             has_asked_all: fetched.has_asked_all,
         })

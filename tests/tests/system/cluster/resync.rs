@@ -205,6 +205,18 @@ mod slow {
     }
 
     #[test]
+    fn damage_that_a_user_has_accepted_is_backed_up_and_reaches_the_replica() {
+        with_a_witness(async |cluster, _| {
+            let steps = "plasmavmc backup target add nas $LAB/nas; damage 1 3; damage 2 3
+                refuses 'damaged and not repaired.*accepts the damage' scrub
+                refuses 'accepts the damage' plasmavmc backup create db
+                says 'h1: .* KiB of damaged data accepted' plasmavmc vm scrub db --accept-damage
+                soon says 'no damage.*no damage' scrub; protected; soon identical; plasmavmc backup create db";
+            script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+        });
+    }
+
+    #[test]
     fn damage_below_an_interrupted_merge_is_repaired() {
         with_a_witness(async |cluster, _| {
             // A merge begins by moving the checksums up. Between two snapshots it never goes on.

@@ -1,6 +1,8 @@
 // The snapshots of one VM, as a tree.
 import { Camera, CopyPlus, History, MapPin, SearchCheck, Trash2 } from 'lucide';
 import { api } from '../../api';
+import { status } from '../../cluster';
+import { Problem_Topic } from '../../gen/cluster_pb';
 import { lastEnded } from '../../cluster';
 import { time } from '../../format';
 import type { Snapshot } from '../../gen/backup_pb';
@@ -85,6 +87,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
               Check disks and snapshots for damage…
             </Button>
           )}
+          {isOperator.value && isDamaged(vm) && <Button onClick={() => acceptDamage(vm)}>Accept the damage…</Button>}
           {take('Take a snapshot…')}
         </div>
       </div>
@@ -133,6 +136,17 @@ function scrub({ id, name }: Vm) {
   confirm(`Check the disks of ${name} for damage (scrub)?`, consequence, 'Check', () => api.snapshots.scrubVm({ id }), {
     isDangerous: false,
   });
+}
+
+const isDamaged = ({ name }: Vm) =>
+  status.value?.problems.some(({ topic, vm }) => topic === Problem_Topic.DAMAGE && vm === name);
+
+function acceptDamage({ id, name }: Vm) {
+  const consequence =
+    'If no copy is intact, the damaged data is kept as it is, and backups work again. What cannot be read becomes zeros.\n' +
+    'This cannot be undone, and no later check reports this damage. Keep the last good backup.';
+  const send = () => api.snapshots.scrubVm({ id, acceptDamage: true });
+  confirm(`Accept the damage of ${name}?`, consequence, 'Accept', send, { toType: name });
 }
 
 async function revert(vm: Vm, snapshot: Snapshot) {

@@ -425,6 +425,7 @@ impl KeeperStep<'_> {
         self.world.counts.repairs += clusters;
         Some(Outcome::Repaired {
             clusters,
+            accepted: 0,
             obsolete,
             has_asked_all,
         })
