@@ -38,6 +38,8 @@ const PAGE_CLUSTERS: u64 = PAGE_BYTES / ENTRY_BYTES;
 const COMPLETE: u64 = u64::MAX;
 /// Where the first page says whether other hosts have the same entries.
 const COMPARED_OFFSET: u64 = 8;
+/// Where it names the rebuild of a replica that has brought the layer.
+const REBUILD_OFFSET: u64 = 16;
 /// So many clusters are verified at once in the layers below one that is recorded.
 const PARTIAL_CLUSTERS: usize = 1024;
 /// An interruption repeats at most so many reads.
@@ -99,6 +101,22 @@ impl ChecksumTable {
             self.write_durably(entries)?;
         }
         self.open()?.write_all_at(&[1], COMPARED_OFFSET)
+    }
+
+    /// Notes that all of the layer has arrived in this rebuild.
+    pub fn mark_rebuilt(&self, rebuild: u64) -> io::Result<()> {
+        self.open()?
+            .write_all_at(&(rebuild | 1).to_le_bytes(), REBUILD_OFFSET)?;
+        self.write_durably(&[])
+    }
+
+    /// Whether it has that note, and no scrub can have read the layer since.
+    pub fn is_rebuilt(&self, rebuild: u64) -> io::Result<bool> {
+        let mut mark = [0; 8];
+        if let Some(file) = self.open_incomplete()? {
+            file.read_at(&mut mark, REBUILD_OFFSET)?;
+        }
+        Ok(u64::from_le_bytes(mark) == rebuild | 1)
     }
 
     pub fn write_durably(&self, entries: &[(u64, u64)]) -> io::Result<()> {
@@ -652,6 +670,18 @@ mod tests {
         // In the middle of a merge, the entries of the lower layer are in neither table.
         fs::write(tables[0].merging().0, [])?;
         assert!(matches!(ChecksumTable::open_chain(&tables)?[..], [Some(_), None]));
+        Ok(())
+    }
+
+    #[test]
+    fn a_layer_counts_as_rebuilt_only_for_its_own_rebuild_and_until_it_has_checksums() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let table = ChecksumTable(directory.path().join("table"));
+        assert!(!table.is_rebuilt(0)?);
+        table.mark_rebuilt(1000)?;
+        assert!(table.is_rebuilt(1000)? && !table.is_rebuilt(2000)? && table.state()?.is_none());
+        table.save_progress(COMPLETE)?;
+        assert!(!table.is_rebuilt(1000)? && table.is_empty()?);
         Ok(())
     }
 

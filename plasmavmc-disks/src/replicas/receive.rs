@@ -52,9 +52,9 @@ pub(super) struct LayerReceiver {
     tag: String,
     is_exported: bool,
     layer: Option<PartialLayer>,
-    /// A scrub has found damage, so no old layer is used.
-    is_rebuild: bool,
-    /// The layers that have arrived.
+    /// When a scrub has found damage. No layer from before that is used.
+    rebuild: Option<u64>,
+    /// The layers that have arrived, also in earlier attempts of this rebuild.
     received: BTreeSet<PathBuf>,
     received_bytes: u64,
     /// The bytes of each disk for which there was no space.
@@ -99,7 +99,7 @@ impl LayerReceiver {
             tag: snapshots::tag(new_seal_id()),
             is_exported: false,
             layer: None,
-            is_rebuild: false,
+            rebuild: None,
             received: BTreeSet::new(),
             received_bytes: 0,
             missing: BTreeMap::new(),
@@ -162,6 +162,9 @@ impl LayerReceiver {
                 let mut layer = self.layer.take().ok_or_else(invalid_message)?;
                 layer.flush_and_rename(layer.destination.clone()).await?;
                 layer.writer.close().await;
+                if let (Some(table), Some(rebuild)) = (layer.table, self.rebuild) {
+                    table.run_io(move |table| table.mark_rebuilt(rebuild)).await?;
+                }
                 self.received.insert(layer.destination);
             }
             Step::ExportOverlays(seal) => {
@@ -181,18 +184,30 @@ impl LayerReceiver {
         self.files.remove_overlays().await?;
         let (vm, host) = (self.files.vm, self.manager.host);
         let trusted = self.manager.trusted_seals(vm);
-        self.is_rebuild = self
-            .manager
-            .with_view(|view| ReplicaSet::for_vm(view, vm).is_some_and(|set| scrub::needs_rebuild(&set, host)));
+        self.rebuild = self.manager.with_view(|view| {
+            let set = ReplicaSet::for_vm(view, vm).filter(|set| scrub::needs_rebuild(set, host))?;
+            Some(set.scrub_report(host)?.finished_at_ms)
+        });
         let mut response = OpenReplicaResponse::default();
         for disk in layered_disks(&self.files.spec) {
             self.paths.remove_unused(disk, &trusted).await?;
             let tree = self.paths.tree(disk).await?;
             let sealed = SealedLayers::new(&self.manager, vm, &self.paths, disk).await?;
-            let mut ids = Vec::new();
+            let (mut ids, mut rebuilt) = (Vec::new(), BTreeSet::<String>::new());
+            if let Some(rebuild) = self.rebuild {
+                let volume = self.paths.volume(disk).map_err(DisksError::from)?;
+                for tag in tree.sealed_tags() {
+                    let is_on_rebuilt = tree.chain(tag).get(1).is_none_or(|below| rebuilt.contains(*below));
+                    let table = sealed.table(tag);
+                    if is_on_rebuilt && table.run_io(move |table| table.is_rebuilt(rebuild)).await? {
+                        rebuilt.insert(tag.to_owned());
+                        self.received.insert(FileKind::Layer.path(&volume, tag));
+                    }
+                }
+            }
             for seal in tree.seals(&trusted) {
                 if let Some(tag) = tree.find(&trusted, seal)
-                    && !self.is_rebuild
+                    && (self.rebuild.is_none() || rebuilt.contains(tag))
                     && sealed.can_open(tag).await?
                 {
                     ids.push(seal.to_string());
@@ -212,7 +227,7 @@ impl LayerReceiver {
             let mut trusted = self.manager.trusted_seals(self.files.vm);
             trusted.tags.retain(|tag, seal| {
                 let is_replaced =
-                    is_new(&snapshots::tag(*seal)) || self.is_rebuild && !trusted.snapshots.contains(seal);
+                    is_new(&snapshots::tag(*seal)) || self.rebuild.is_some() && !trusted.snapshots.contains(seal);
                 is_new(tag) || !is_replaced
             });
             self.paths.remove_unused(disk, &trusted).await?;
@@ -227,7 +242,7 @@ impl LayerReceiver {
             self.manager
                 .commit_change(|view| Ok(scrub::record_lost(view, vm, host, &lost, wall_ms())))
                 .await?;
-        } else if self.is_rebuild {
+        } else if self.rebuild.is_some() {
             self.manager
                 .commit_change(|view| Ok(scrub::record_rebuild(view, vm, host, self.received_bytes)))
                 .await?;

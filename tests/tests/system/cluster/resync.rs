@@ -449,6 +449,29 @@ mod slow {
     }
 
     #[test]
+    fn an_interrupted_rebuild_keeps_the_layers_that_it_has_received() {
+        with_a_witness(async |cluster, _| {
+            // The L1 table is the fourth cluster. The small layer has arrived once the large one is under way.
+            let begin = "create --disk pool=default,size=256M
+                io 1 'write -P 1 0 1M'; plasmavmc vm snapshot create db old
+                soon io 1 'write -P 2 16M 32M'; plasmavmc vm snapshot create db new
+                plasmavmc vm update db --replicas 2; protected; soon plasmavmc vm scrub db
+                dd if=/dev/zero of=$(ls -S ${POOLS[2]}/*layer-* | head -1) bs=512 seek=384 count=1 conv=notrunc,fsync
+                tc qdisc add dev eth0 root tbf rate 24mbit burst 32k latency 50ms
+                refuses 'h2: .* damaged and not repaired' plasmavmc vm scrub db
+                until ls ${POOLS[2]} | grep -qE 'part-.{16}0*[1-9a-f].{6}$'; do sleep 0.2; done
+                stat -c '%n %y' $(ls -t ${POOLS[2]}/*layer-* | head -1) >received";
+            script(cluster, 0, begin).await?;
+            cluster.lab()[1].power_cut()?;
+            cluster.boot_host(1)?;
+            let end = "tc qdisc del dev eth0 root; soon identical; protected
+                stat -c '%n %y' $(cut -d' ' -f1 received) | diff - received
+                soon says 'no damage.*no damage' plasmavmc vm scrub db";
+            script(cluster, 0, end).await
+        });
+    }
+
+    #[test]
     fn a_resync_says_that_the_pool_is_full_and_goes_on_when_there_is_space() {
         with_a_witness(async |cluster, _| {
             let steps = "cp -a $POOL pool; mount -t tmpfs -o size=200M pool $POOL; cp -a pool/. $POOL
