@@ -237,6 +237,14 @@ impl LayerChain {
         Ok(is_copied.then_some(OpenMerge { options, target }))
     }
 
+    /// Stops the copy of a merge for now, or lets it go on. Fails if there is none. It can be cancelled meanwhile.
+    pub async fn hold_merge(&self, is_held: bool) -> Result<(), LayerError> {
+        // In bytes per second, and 0 is no limit. Unlike a pause, this is allowed in every state of a job that copies.
+        let speed = json!({ "device": merge_job_id(&self.disk.name), "speed": u8::from(is_held) });
+        self.qmp.execute_io("block-job-set-speed", speed).await?;
+        Ok(())
+    }
+
     /// Lets QEMU drop the upper layer.
     pub async fn finalize_merge(&self) -> Result<(), LayerError> {
         let id = merge_job_id(&self.disk.name);

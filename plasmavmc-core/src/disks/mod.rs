@@ -81,6 +81,15 @@ fn readers(view: &ClusterView, vm: VmId) -> impl Iterator<Item = OperationId> {
     operations.map(|(operation, _)| operation.id)
 }
 
+/// Whether a merge of so many bytes may give way to the guests. It may not if a guest could run out of space, or if
+/// planned backups or a resync wait for it.
+pub fn may_slow_merge(view: &ClusterView, vm: VmId, host: HostId, bytes: u64, headroom_bytes: u64) -> bool {
+    let is_whole = |set: ReplicaSet<'_>| set.replicas.value.replicas.keys().all(|it| set.is_member(*it));
+    !snapshots::space::is_seal_urgent(bytes, headroom_bytes)
+        && !snapshots::restore_points(view, vm).merge_backlogs.contains(&host)
+        && ReplicaSet::for_vm(view, vm).is_none_or(is_whole)
+}
+
 /// What an operation, or a server that has died, has left for the owner. It comes before any round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Completion {

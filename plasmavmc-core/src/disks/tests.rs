@@ -286,6 +286,25 @@ fn only_a_long_merge_waits_for_those_of_other_vms() {
 }
 
 #[test]
+fn a_merge_gives_way_to_guests_unless_space_a_backup_or_a_resync_depends_on_it() {
+    let may_slow = |cluster: &Cluster, headroom| may_slow_merge(&cluster.view, vm_id(1), host_id(1), 1 << 30, headroom);
+    assert!(may_slow(&running(), u64::MAX) && may_slow(&replicated(), u64::MAX));
+    assert!(!may_slow(&running(), 1 << 30));
+
+    let mut behind = running();
+    change(&mut behind, 1, |points| points.merge_backlogs = [host_id(1)].into());
+    assert!(!may_slow(&behind, u64::MAX));
+
+    let mut syncing = replicated();
+    let mut record = syncing.view.vms[&vm_id(1)].replicas.clone().unwrap();
+    record.value.replicas.get_mut(&host_id(2)).unwrap().state = ReplicaState::Syncing;
+    syncing
+        .view
+        .put(Entry::Replicas(vm_id(1), record.value), record.revision + 1);
+    assert!(!may_slow(&syncing, u64::MAX));
+}
+
+#[test]
 fn layers_that_an_export_reads_get_their_checksums_and_nothing_else() {
     let (cluster, mut owner) = (
         with_work(running(), OperationState::Running, DiskTask::Export),

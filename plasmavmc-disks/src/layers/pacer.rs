@@ -1,4 +1,4 @@
-//! Slows background reads down by the disk latency of this host's guests.
+//! Slows background reads and merges down by the disk latency of this host's guests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::DiskManager;
 
-const WORK_PERIOD: Duration = Duration::from_millis(250);
+pub(super) const WORK_PERIOD: Duration = Duration::from_millis(250);
 /// A pause that shows the latency without the work.
 const PROBE_PERIOD: Duration = Duration::from_millis(50);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(250);

@@ -85,7 +85,7 @@ pub struct ServerSettings {
     /// Outgoing bandwidth limit for syncing replicas, in MiB/s for this host [default: no limit]
     #[arg(long, value_name = "MIB")]
     pub resync_mb: Option<NonZeroU64>,
-    /// Minimum percentage of time that a backup or scrub reads while it slows guests down.
+    /// Minimum percentage of time that a backup, scrub or large merge works while it slows guests down.
     /// 100 disables throttling [default: 10]
     #[arg(long, value_name = "PERCENT")]
     pub backup_percent: Option<NonZeroU32>,

@@ -2,6 +2,7 @@
 //! interrupts whatever it does as soon as somebody else waits for that.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tokio::time::sleep;
 use crate::content::checksums::{ChecksumTable, checksum};
 use crate::content::overlap::Overlap;
 use crate::layers::checksums::{Recorded, SealedLayers, remove_unused_tables};
+use crate::layers::pacer::{Pacer, WORK_PERIOD};
 use crate::layers::seal::seal_chain;
 use crate::layers::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id, open_chains};
 use crate::locks::VmDiskLock;
@@ -476,14 +478,41 @@ impl<'a> Round<'a> {
             (MergeStep::Flush, Some(job)) => chain.flush_merge(job).await.map(|()| true),
             (MergeStep::Finalize, Some(_)) => chain.finalize_merge().await.map(|()| true),
             _ => {
-                let copied = chain
-                    .copy_down(&merging.layers, merging.index, || self.is_needed())
-                    .await;
+                let upper = &merging.layers[merging.index - 1];
+                let copied = tokio::select! {
+                    copied = chain.copy_down(&merging.layers, merging.index, || self.is_needed()) => copied,
+                    never = self.pace_merge(chain, upper), if merge.urgency == Urgency::Background => match never {},
+                };
                 copied.map(|job| merging.job = job).map(|()| merging.job.is_some())
             }
         };
         self.merge = Some(merging);
         Ok(if is_done? { Outcome::Done } else { Outcome::Interrupted })
+    }
+
+    /// Holds the copy of a merge back as much as it slows the guests of this host down.
+    async fn pace_merge(&self, chain: &LayerChain, upper: &VolumeLayer) -> Infallible {
+        let mut pacer = Pacer::new(self.disks);
+        loop {
+            sleep(WORK_PERIOD).await;
+            // The job may not have begun, or may have ended. The copy itself fails if QEMU or the pool does not answer.
+            if self.may_slow_merge(&chain.disk, upper).await.unwrap_or(false) {
+                if chain.hold_merge(true).await.is_ok() {
+                    pacer.pace().await;
+                }
+                let _ = chain.hold_merge(false).await;
+            }
+        }
+    }
+
+    async fn may_slow_merge(&self, disk: &Disk, upper: &VolumeLayer) -> Result<bool, DisksError> {
+        let (paths, upper) = (&self.files()?.paths, upper.path.clone());
+        let headroom_bytes = paths.run_io(disk, pool_space).await?.headroom_bytes();
+        let bytes = paths.run_io(disk, move |_| layers::cluster_bytes(&upper)).await?;
+        let (vm, host) = (self.vm, self.disks.host);
+        Ok(self
+            .disks
+            .with_view(|view| disks::may_slow_merge(view, vm, host, bytes, headroom_bytes)))
     }
 
     async fn record(&mut self, layer: &LayerName, urgency: Urgency) -> Result<Outcome, DisksError> {
