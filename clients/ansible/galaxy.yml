@@ -1,7 +1,7 @@
 ---
 namespace: plasmavmc
 name: cluster
-version: 0.1.0
+version: 0.9.0
 readme: README.md
 authors:
   - The PlasmaVMC developers

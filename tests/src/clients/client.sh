@@ -11,7 +11,7 @@ trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
 
 # What the package installs. This host has mounts of its own.
 install_files() {
-    local plugin=/usr/share/terraform/plugins/plasmavmc.local/plasmavmc/plasmavmc/0.1.0/linux_amd64
+    local plugin=/usr/share/terraform/plugins/plasmavmc.local/plasmavmc/plasmavmc/0.9.0/linux_amd64
     mkdir "$LAB"/{upper,work}
     mount -t overlay own -o "lowerdir=/usr/share,upperdir=$LAB/upper,workdir=$LAB/work" /usr/share
     install -D -t $plugin "$(dirname "$CLI")/terraform-provider-plasmavmc"

@@ -57,7 +57,7 @@ plasmavmc vm create web --vcpus 1 --memory 64M --agent none"#;
 /// The old server and the new one both die after their write number `$step`. The client dies with the old one.
 const CRASH_AT_STEP: &str = r#"
 echo $step >>tree/usr/bin/plasmavmc-server
-sed -i "s/^Version: .*/Version: 0.1.$step/" tree/DEBIAN/control
+sed -i "s/^Version: .*/Version: 0.9.$step/" tree/DEBIAN/control
 dpkg-deb -Znone --build tree next.deb
 echo engine-after:$step | tee /failpoint >/next-failpoint
 systemctl restart plasmavmc-server
@@ -69,19 +69,19 @@ kill -9 $! || true
 until [[ $(plasmavmc op list 2>&1) == *'no operations in progress'* ]]; do sleep 0.5; done
 plasmavmc op list --all | tee operations
 [[ $(grep -cE 'upgrade .* done' operations) == $step ]]
-dpkg-query --show plasmavmc | grep -F 0.1.$step
+dpkg-query --show plasmavmc | grep -F 0.9.$step
 cmp tree/usr/bin/plasmavmc-server /proc/$(pgrep -ox plasmavmc-serve)/exe
 [[ ! -e /var/lib/plasmavmc/upgrade/unpacked ]]
 echo "crashes: $(($(wc -l </starts) - 1))""#;
 
 fn with_a_drain(home: &DocsLab, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
-    repack(home, package, "0.1.2")?;
+    repack(home, package, "0.9.2")?;
     let said = home.run_block(&here(
-        "plasmavmc cluster upgrade plasmavmc_0.1.2_amd64.deb --host beta --drain --yes; plasmavmc vm list --host beta",
+        "plasmavmc cluster upgrade plasmavmc_0.9.2_amd64.deb --host beta --drain --yes; plasmavmc vm list --host beta",
     ))?;
     ensure!(said.contains("on-beta ") && home.qemus(1) != before, "{said}");
-    have(home, ["0.1.1", "0.1.2", "0.1.1"])?;
+    have(home, ["0.9.1", "0.9.2", "0.9.1"])?;
     counted(home, counts).map(drop)
 }
 
@@ -190,7 +190,7 @@ mod slow {
     }
 
     fn bad_upgrades_change_nothing(home: &DocsLab) -> Result<()> {
-        refused(home, "plasmavmc_0.1.1_amd64.deb", "installs only signed packages")?;
+        refused(home, "plasmavmc_0.9.1_amd64.deb", "installs only signed packages")?;
         refused(home, "", "has no apt repository")?;
         for host in 0..3 {
             home.run_script(host, ALLOW_FILES)?;
@@ -205,24 +205,24 @@ mod slow {
         }
         home.run_script(
             0,
-            "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
+            "cd /root; if plasmavmc cluster upgrade plasmavmc_0.9.1_amd64.deb </dev/null; then false; fi",
         )?;
         // With the server that the command talks to.
         home.run_script(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
         refused(
             home,
-            "plasmavmc_0.1.1_amd64.deb",
+            "plasmavmc_0.9.1_amd64.deb",
             "host alpha: the new server would fail to start",
         )?;
         home.run_script(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
         home.run_script(1, "touch /refuse")?;
         refused(
             home,
-            "plasmavmc_0.1.1_amd64.deb --host beta",
+            "plasmavmc_0.9.1_amd64.deb --host beta",
             "stopped at host beta: apt-get failed",
         )?;
         home.run_script(1, "rm /refuse")?;
-        have(home, ["0.1.0"; 3])
+        have(home, ["0.9.0"; 3])
     }
 
     #[test]
@@ -254,21 +254,21 @@ mod slow {
             counts = counted(&home, counts)?;
         }
 
-        repack(&home, &package, "0.1.1")?;
+        repack(&home, &package, "0.9.1")?;
         bad_upgrades_change_nothing(&home)?;
 
         let directory = home.lab().directory();
-        let versions = [package.clone(), directory.join("plasmavmc_0.1.1_amd64.deb")];
+        let versions = [package.clone(), directory.join("plasmavmc_0.9.1_amd64.deb")];
         publish(directory, "repository", &versions)?;
         for host in 0..3 {
             home.run_script(host, &add_repository(directory))?;
         }
         refused(&home, "--back", "there is no upgrade to take back")?;
-        refused(&home, "--to 7", "has no version 7; it has: 0.1.1")?;
+        refused(&home, "--to 7", "has no version 7; it has: 0.9.1")?;
         for block in commands("runbooks/upgrade.md")? {
             home.run_block(&block)?;
         }
-        have(&home, ["0.1.1"; 3])?;
+        have(&home, ["0.9.1"; 3])?;
         counts = counted(&home, counts)?;
         ensure!(qemus() == processes, "{processes:?} ran before, now {:?}", qemus());
 
@@ -277,7 +277,7 @@ mod slow {
         refused(&home, "--back", "has feature level 1, and the cluster has level 2")?;
         home.run_script(2, &format!("cd /root; if dpkg --install {this}; then false; fi"))?;
         home.run_script(2, "echo 1 >/var/lib/plasmavmc/feature-level")?;
-        have(&home, ["0.1.1"; 3])?;
+        have(&home, ["0.9.1"; 3])?;
 
         with_a_drain(&home, &package, counts)
     }
