@@ -199,13 +199,16 @@ function MoveDisk({ vm, disk }: { vm: Vm; disk: Disk }) {
       title={`Move disk ${disk.name}`}
       form={form}
       action="Move"
-      send={({ pool, unprotected }) => api.volumes.moveVmDisks({ id: vm.id, pool, disks: [disk.name], allowUnprotected: !!unprotected })}
+      send={({ pool, unprotected }) =>
+        api.volumes.moveVmDisks({ id: vm.id, pool, disks: [disk.name], allowUnprotected: !!unprotected })
+      }
     >
-      <p>
-        The VM keeps running, but has to be stopped for a move into or out of Ceph.
-      </p>
+      <p>The VM keeps running, but has to be stopped for a move into or out of Ceph.</p>
       <Field label="Destination pool" options={asOptions(others)} {...form.field('pool')} />
-      <Check label="Accept that a replicated VM is not protected until its new replica is in sync" {...form.field('unprotected')} />
+      <Check
+        label="Accept that a replicated VM is not protected until its new replica is in sync"
+        {...form.field('unprotected')}
+      />
     </FormDialog>
   );
 }
