@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   space gets short --> seal and merge early --> still short --> give up pins: backup bases, then checkpoints
+//!   nearly none is left --> a backup or a resync that keeps merges away ends, and is tried again later
 //! ```
 //! Must never: release a snapshot, the seal of a running operation, or the checkpoint of a replica that is in the set.
 
@@ -52,6 +53,29 @@ pub fn headroom_level(space: FilesystemSpace) -> u32 {
 /// Whether to give up pins that hold this much space. A full backup or a full resync is better than a paused guest.
 pub fn is_release_due(held_bytes: u64, space: FilesystemSpace) -> bool {
     held_bytes >= MIN_GAIN_BYTES && space.headroom_bytes() < space.reserve_bytes().max(held_bytes / RELEASE_DIVISOR)
+}
+
+/// Whether a backup or a resync has to end, so that merges can free this much space. Its work is lost, so this comes
+/// later than [`is_release_due`], and only if the guests can then go on.
+pub fn must_give_way(held_bytes: u64, space: FilesystemSpace) -> bool {
+    let merged = FilesystemSpace {
+        free_bytes: space.free_bytes.saturating_add(held_bytes),
+        ..space
+    };
+    held_bytes >= MIN_GAIN_BYTES
+        && space.headroom_bytes() < held_bytes / RELEASE_DIVISOR
+        && merged.headroom_bytes() >= MIN_GAIN_BYTES
+}
+
+/// Why a backup or a resync has ended after [`must_give_way`].
+pub fn give_way_message(held_bytes: u64, space: FilesystemSpace) -> String {
+    format!(
+        "it was ended so that the guest is not paused: a pool of the VM has only {} MiB free, and {} MiB that the \
+         guest has overwritten cannot be freed while the disks are being copied. Free more space than that, enlarge \
+         the pool, or let the guest write less",
+        space.free_bytes >> 20,
+        held_bytes >> 20
+    )
 }
 
 /// The pools of this host that respond.
@@ -265,6 +289,15 @@ mod tests {
             );
         }
         assert!(!is_seal_urgent(2000 * MIB, 100_000 * MIB) && !is_seal_urgent(MIB, 0));
+    }
+
+    #[test]
+    fn a_transfer_gives_way_before_guests_are_paused_and_only_if_they_can_then_go_on() {
+        assert!(must_give_way(300 * MIB, pool(150)) && !pool(150).is_low(true));
+        assert!(must_give_way(300 * MIB, pool(0)));
+        assert!(!must_give_way(300 * MIB, pool(200)) && is_release_due(300 * MIB, pool(200)));
+        // Something else has filled the pool.
+        assert!(!must_give_way(30 * MIB, pool(90)) && !must_give_way(15 * MIB, pool(126)));
     }
 
     #[test]

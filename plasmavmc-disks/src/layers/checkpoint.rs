@@ -8,18 +8,20 @@ use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, WriteLoad};
 use plasmavmc_core::snapshots::space::{self, Pins, PoolSpaces};
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers::cluster_bytes;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::peers;
-use plasmavmc_types::{HostId, OperationId, VmId};
-use tokio::time::Instant;
+use plasmavmc_types::{HostId, OperationId, Reason, VmId};
+use tokio::time::{Instant, sleep};
 
 use super::{DiskManager, DisksError, layer_tag, layered_disks, new_seal_id};
 
 /// Over a slow link, a shorter sample may contain no completed write.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LINK_SPEED_MAX_AGE: Duration = Duration::from_secs(3600);
 
 /// The bytes per second that were last measured to each host. It is locked during a measurement.
@@ -138,7 +140,7 @@ impl DiskManager {
             let Some((seals, _)) = self.with_view(|view| pins.release(view, vm)) else {
                 continue;
             };
-            let Some(held_bytes) = self.held_bytes_if_due(vm, &seals, pool).await? else {
+            let Some(held_bytes) = self.held_bytes_if_due(vm, &seals, pool, space::is_release_due).await? else {
                 continue;
             };
             let held_mb = held_bytes >> 20;
@@ -158,12 +160,63 @@ impl DiskManager {
         Ok(())
     }
 
-    /// How much space merges would free without these seals, if that is a reason to release them.
+    /// Why no backup or resync may keep merges away from a running VM now.
+    async fn space_shortage(&self, vm: VmId, pool: FilesystemSpace) -> Result<Option<DisksError>, DisksError> {
+        let trusted = self.trusted_seals(vm);
+        let mut seals = BTreeSet::from_iter(trusted.tags.values().copied());
+        seals.retain(|seal| !trusted.snapshots.contains(seal));
+        let held_bytes = self.held_bytes_if_due(vm, &seals, pool, space::must_give_way).await?;
+        let message = held_bytes.map(|bytes| space::give_way_message(bytes, pool));
+        Ok(message.map(|message| rejection(Reason::NoSpace, message).into()))
+    }
+
+    /// Runs work during which nothing is merged. It is dropped, or not begun, if the guest needs the space of those merges.
+    pub async fn unless_space_runs_out<T, E: From<DisksError>>(
+        &self,
+        vm: VmId,
+        work: impl Future<Output = Result<T, E>> + Send,
+    ) -> Result<T, E> {
+        let mut measured_at = None;
+        if let Some(shortage) = self.find_new_shortage(vm, &mut measured_at).await {
+            return Err(shortage.into());
+        }
+        let shortage = async {
+            loop {
+                sleep(SPACE_CHECK_INTERVAL).await;
+                if let Some(shortage) = self.find_new_shortage(vm, &mut measured_at).await {
+                    return shortage;
+                }
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            shortage = shortage => Err(shortage.into()),
+        }
+    }
+
+    /// Measures the layers only if the free space has changed much since `measured_at`.
+    async fn find_new_shortage(&self, vm: VmId, measured_at: &mut Option<(u32, bool)>) -> Option<DisksError> {
+        if self.machine(vm).is_none_or(|it| it.state().borrow().phase.is_gone()) {
+            return None;
+        }
+        let pool = self.fullest_pool(vm).await?;
+        let level = Some((space::headroom_level(pool), pool.is_low(false)));
+        if *measured_at == level {
+            return None;
+        }
+        // A seal may be renaming the layers, so the next call tries again. If the pool fails, the work reports that.
+        let shortage = Box::pin(self.space_shortage(vm, pool)).await.ok()?;
+        *measured_at = level;
+        shortage
+    }
+
+    /// How much space merges would free without these seals, if `is_due` says that this matters.
     async fn held_bytes_if_due(
         &self,
         vm: VmId,
         seals: &BTreeSet<OperationId>,
         pool: FilesystemSpace,
+        is_due: fn(u64, FilesystemSpace) -> bool,
     ) -> Result<Option<u64>, DisksError> {
         let spec = self.created_spec(vm)?;
         let paths = self.vm_paths(vm, &spec).await?;
@@ -186,11 +239,11 @@ impl DiskManager {
         }
         // The tables of the layers are read only while the answer can be yes.
         for (disk, run) in &runs {
-            if space::is_release_due(bytes, pool) {
+            if is_due(bytes, pool) {
                 bytes = bytes.saturating_sub(self.disk_tools().merged_bytes(disk, &paths.0, run).await?);
             }
         }
-        Ok(space::is_release_due(bytes, pool).then_some(bytes))
+        Ok(is_due(bytes, pool).then_some(bytes))
     }
 
     /// Only sealed data has checksums, and can be used for a repair.

@@ -97,7 +97,10 @@ impl Joins {
                     target.wait_for_merges().await;
                     target.allow_discard().await;
                 }
-                target.resync(source).await.map_err(|error| error_chain(&error))
+                target
+                    .resync_unless_space_runs_out(source)
+                    .await
+                    .map_err(|error| error_chain(&error))
             }),
         });
     }

@@ -184,8 +184,16 @@ impl ResyncTarget {
         }
     }
 
+    /// Nothing is merged during a resync, and a guest matters more than its replica.
+    pub async fn resync_unless_space_runs_out(self, source: Option<ResyncSource>) -> Result<(), KeeperError> {
+        let (deps, vm) = (Arc::clone(&self.deps), self.vm);
+        deps.disks
+            .unless_space_runs_out(vm, Box::pin(self.resync(source)))
+            .await
+    }
+
     /// Returns once the replica has everything on its disk. `source` is `None` if the VM is off.
-    pub async fn resync(self, source: Option<ResyncSource>) -> Result<(), KeeperError> {
+    async fn resync(self, source: Option<ResyncSource>) -> Result<(), KeeperError> {
         if source.is_some() && self.spec.raw_disks().next().is_some() {
             let why = "a raw disk can be copied only while the VM is off";
             return Err(KeeperError::Peer(why.to_owned()));

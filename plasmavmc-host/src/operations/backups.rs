@@ -70,7 +70,8 @@ pub async fn write_backup(
     }
     for (name, reader, is_incremental) in readers {
         writer.send(&WorkerFrame::Disk { name, is_incremental }, &[]).await?;
-        send_blocks(operation, target, reader, &mut writer).await?;
+        let upload = Box::pin(send_blocks(operation, target, reader, &mut writer));
+        disks.unless_space_runs_out(vm, upload).await?;
     }
     let backup = writer.finish_backup().await?;
     let volume = |(name, disk): (&String, &SealedDisk)| Some((name.clone(), disk.disk.own_volume()?));
