@@ -16,8 +16,8 @@ use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot;
 use crate::vms::visible::is_confirmed_stopped;
 
+pub use gaps::{REPEATED_SYNC_FAILURE, replica_gap, replication_warning, sync_failure_prefix};
 pub(crate) use gaps::{cannot_receive, lease_gap, parse_replication_warning, planned_absence, sync_problem};
-pub use gaps::{replica_gap, replication_warning, sync_failure_prefix};
 
 /// How many hosts the reason names why a VM would fit nowhere.
 const MAX_LISTED_HOSTS: usize = 4;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use plasmavmc_core::failover::protection::sync_failure_prefix;
+use plasmavmc_core::failover::protection::{REPEATED_SYNC_FAILURE, sync_failure_prefix};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::primary::{Resync, ResyncPhase};
 use plasmavmc_kvm::replicas::ReplicaName;
@@ -62,6 +62,8 @@ struct JoinFailure {
     text: String,
     backoff: Duration,
     until: Instant,
+    /// A retry has failed after a long run, so the next one is not likely to succeed either.
+    is_repeated: bool,
 }
 
 #[derive(Debug, Default)]
@@ -144,14 +146,24 @@ impl Joins {
     }
 
     pub fn postpone(&mut self, vm: VmId, host: HostId, host_name: &str, why: &str) {
-        let text = sync_failure_prefix(host_name) + why;
+        let has_run_long = |last: &JoinFailure| last.is_repeated || last.until.elapsed() >= MAX_BACKOFF;
+        let is_repeated = self.failures.get(&host).is_some_and(has_run_long);
+        let text = sync_failure_prefix(host_name) + why + if is_repeated { REPEATED_SYNC_FAILURE } else { "" };
         tracing::warn!(%vm, "replication: {text}");
         let backoff = self
             .failures
             .get(&host)
             .map_or(MIN_BACKOFF, |last| MAX_BACKOFF.min(last.backoff * 2));
         let until = Instant::now() + backoff;
-        self.failures.insert(host, JoinFailure { text, backoff, until });
+        self.failures.insert(
+            host,
+            JoinFailure {
+                text,
+                backoff,
+                until,
+                is_repeated,
+            },
+        );
     }
 
     /// The hosts whose backoff has not expired.
@@ -167,9 +179,11 @@ impl Joins {
         self.failures.values().map(|failure| failure.until)
     }
 
-    /// Not while a retry has been running for long: a resync may take hours.
+    /// Not while a retry has been running for long, unless such a one has failed before: a resync may take hours.
     pub fn failure_message(&self) -> Option<String> {
-        let is_relevant = |failure: &&JoinFailure| self.current.is_none() || failure.until.elapsed() < MAX_BACKOFF;
+        let is_relevant = |failure: &&JoinFailure| {
+            self.current.is_none() || failure.is_repeated || failure.until.elapsed() < MAX_BACKOFF
+        };
         let of_destination = self.destination.and_then(|host| self.failures.get(&host));
         let mut failures = of_destination.into_iter().chain(self.failures.values());
         failures.find(is_relevant).map(|failure| failure.text.clone())
@@ -190,6 +204,17 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_counts_as_repeated_once_a_long_retry_has_failed() {
+        let (mut joins, id) = (Joins::default(), Uuid::from_u128(2));
+        for (run_s, is_repeated) in [(600, false), (1, false), (600, true), (1, true)] {
+            tokio::time::advance(Duration::from_secs(run_s)).await;
+            joins.postpone(VmId::from_uuid(id), HostId::from_uuid(id), "h2", "the pool is full");
+            let message = joins.failure_message().unwrap();
+            assert_eq!(message.ends_with(REPEATED_SYNC_FAILURE), is_repeated, "{message}");
+        }
+    }
 
     #[test]
     fn the_failure_of_the_destination_is_reported_before_others() {

@@ -53,6 +53,9 @@ pub fn sync_failure_prefix(host_name: &str) -> String {
     format!("the replica on host {host_name} cannot sync: ")
 }
 
+/// How the primary's error ends once a retry has failed after a long run. The bytes that the next one sends are no progress.
+pub const REPEATED_SYNC_FAILURE: &str = ". A long retry has failed, too";
+
 /// Whether this host, or the primary, reports that it cannot receive the disks.
 pub(crate) fn cannot_receive(set: &ReplicaSet<'_>, host: HostId) -> bool {
     let prefix = sync_failure_prefix(&set.view.host_name(host));
@@ -190,6 +193,9 @@ pub(crate) fn sync_problem(set: &ReplicaSet<'_>, host: HostId) -> Problem {
     let problem = if let Some(problem) = lost_data(set) {
         problem
     } else if let Some(error) = last_error(set) {
+        if error.contains(REPEATED_SYNC_FAILURE) {
+            return failed_sync(error);
+        }
         failed_sync(error)
     } else if set.would_spread_damage(host) {
         let text = format!("its own disks are damaged, so they are not copied to {name}");
