@@ -5,17 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use plasmavmc_core::disks::{CLUSTER_BYTES, Checksums};
 use plasmavmc_core::images::SourceDisk;
+use plasmavmc_core::images::scrub::files_of_vm;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::scrub;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::layers::blocking_io;
-use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
+use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse, ScrubImagesRequest, ScrubImagesResponse};
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Disk, ReplicaState, ShortName, VmId};
+use plasmavmc_store::peers;
+use plasmavmc_types::{Disk, HostId, ReplicaState, ShortName, VmId, VmSpec};
 
 use super::checksums::SealedLayers;
 use super::peer::{invalid_message, parse_id};
@@ -24,6 +27,8 @@ use crate::content::DiskReader;
 use crate::content::checksums::{Expected, checksum};
 
 const CLUSTERS_PER_REQUEST: usize = 32;
+/// The other host reads its images, and may have to fetch them again.
+const IMAGE_SCRUB_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The checksums of some layers of one disk.
 #[derive(Debug)]
@@ -236,6 +241,42 @@ impl DiskManager {
              it, it says what else you can do",
             disk.name
         )))
+    }
+
+    /// Scrubs the images of a VM here, and then on each host whose replica is in sync, which can so be repaired from here.
+    /// Returns the findings, and whether damage is left.
+    pub async fn scrub_images(&self, vm: VmId, spec: &VmSpec) -> (Vec<String>, bool) {
+        let (mut findings, mut is_damaged) = self.context.images.scrub_images_of(spec).await;
+        let hosts = self.with_view(|view| {
+            let set = ReplicaSet::for_vm(view, vm).filter(|_| !files_of_vm(spec).is_empty())?;
+            let others = set
+                .set_members_except(self.host)
+                .filter(|(host, _)| set.is_in_sync(*host));
+            Some(Vec::from_iter(others.map(|(host, _)| (host, view.host_name(host)))))
+        });
+        for (host, name) in hosts.unwrap_or_default() {
+            match self.scrub_images_on(host, vm).await {
+                Ok(response) => {
+                    findings.extend(response.findings);
+                    is_damaged |= response.is_damaged;
+                }
+                Err(error) => findings.push(format!("{name}: the images were not checked: {error}")),
+            }
+        }
+        (findings, is_damaged)
+    }
+
+    async fn scrub_images_on(&self, host: HostId, vm: VmId) -> Result<ScrubImagesResponse, DisksError> {
+        let mut client = peers::bulk_client(&self.tls, &self.host_address(host)?)?;
+        let call = async move { client.scrub_images(ScrubImagesRequest { vm: vm.to_string() }).await };
+        Ok(peers::await_response(IMAGE_SCRUB_TIMEOUT, call).await?)
+    }
+
+    /// The part of [`Self::scrub_images`] that another host asks for.
+    pub async fn scrub_own_images(&self, request: ScrubImagesRequest) -> Result<ScrubImagesResponse, DisksError> {
+        let spec = self.spec(parse_id(&request.vm)?)?;
+        let (findings, is_damaged) = self.context.images.scrub_images_of(&spec).await;
+        Ok(ScrubImagesResponse { findings, is_damaged })
     }
 
     /// Asks all other hosts with a replica, also one that is out of sync. The caller does not hold the VM's lock.

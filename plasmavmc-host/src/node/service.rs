@@ -36,7 +36,7 @@ use plasmavmc_proto::node::{
     OpenRepositoryResponse, ProbeHostRequest, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest,
     StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData, WriteLedgersRequest,
 };
-use plasmavmc_proto::node::{GetRunningSpecRequest, RunningSpec};
+use plasmavmc_proto::node::{GetRunningSpecRequest, RunningSpec, ScrubImagesRequest, ScrubImagesResponse};
 use plasmavmc_types::{PoolName, ReplicaEpoch, Repository, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -210,6 +210,15 @@ impl Node for NodeService {
         to_rpc_result(
             require_disks(&self.local)?
                 .read_clusters(request.into_inner())
+                .await
+                .map_err(disks_error),
+        )
+    }
+
+    async fn scrub_images(&self, request: Request<ScrubImagesRequest>) -> RpcResult<ScrubImagesResponse> {
+        to_rpc_result(
+            require_disks(&self.local)?
+                .scrub_own_images(request.into_inner())
                 .await
                 .map_err(disks_error),
         )

@@ -12,7 +12,7 @@ pub async fn run(operation: &DiskOperation, vm: VmId) -> Result<String, Operatio
     let (mut findings, mut has_damaged_image) = (Vec::new(), false);
     if let Some(spec) = operation.with_view(|view| view.vm_record(vm).map(|record| record.spec().clone())) {
         operation.report_step("verifying the images", 0);
-        (findings, has_damaged_image) = operation.disks.context.images.scrub_images_of(&spec).await;
+        (findings, has_damaged_image) = operation.disks.scrub_images(vm, &spec).await;
     }
     // Damage may be the reason why this fails, so the scrub goes on.
     let sealed = operation.disks.checkpoint_for_scrub(vm).await;

@@ -62,6 +62,7 @@ soon says '^replicas +protected' plasmavmc vm get db
 cp $(image 1) good; exec 3<$(image 1)
 rot 1; says 'h1: image base in pool default was damaged and has been repaired' plasmavmc vm scrub db; cmp good - <&3
 soon says 'host h1: image base in pool default was damaged' plasmavmc cluster status
+rot 2; says 'h2: image base in pool default was damaged and has been repaired' plasmavmc vm scrub db; cmp good $(image 2)
 
 rot 1; rot 2; refuses 'h1: image base in pool default is damaged and not repaired' plasmavmc vm scrub db
 soon says 'host h1: image base in pool default is damaged' plasmavmc cluster status
