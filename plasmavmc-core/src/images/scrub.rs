@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{DiskLocation, ImageDigest, PoolName, Reason, ShortName, VmSpec, Volume};
+use plasmavmc_types::{DiskLocation, ImageDigest, PoolName, Reason, ShortName, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 
 use crate::view::ClusterView;
@@ -43,7 +43,8 @@ impl ImageHealth {
             Self::Intact => None,
             Self::Repaired => Some(format!(
                 "{image} in pool {pool} was damaged and has been repaired. Check the drives of that pool, and restart \
-                 the VMs that use the image: they may have read damaged data"
+                 the VMs that use the image: they may have read damaged data. Their backups since the last \
+                 clean scrub may contain it, so the next ones read the whole disks"
             )),
             Self::Damaged { why } => Some(format!(
                 "{image} in pool {pool} is damaged and not repaired. Check the drives of that pool. Start a host that \
@@ -74,6 +75,18 @@ fn image_file(location: &DiskLocation) -> Option<Volume> {
 pub fn files_of_vm(spec: &VmSpec) -> BTreeSet<Volume> {
     let bases = spec.disks.iter().flat_map(|disk| &disk.backing);
     bases.filter_map(|base| image_file(&base.location)).collect()
+}
+
+/// The VMs that have a backup, and a disk that is a clone of this file.
+pub fn backed_up_clones(view: &ClusterView, image: &Volume) -> Vec<VmId> {
+    let has_backup = |vm: &VmId| {
+        let points = view.vms.get(vm).and_then(|it| it.restore_points.as_ref());
+        points.is_some_and(|it| it.value.backups.values().any(|state| state.last.is_some()))
+    };
+    let clones = view
+        .vm_records()
+        .filter(|record| files_of_vm(record.spec()).contains(image));
+    clones.map(|record| record.id()).filter(has_backup).collect()
 }
 
 /// The names of the files that hosts verify. VMs may use an image that was deleted long ago.

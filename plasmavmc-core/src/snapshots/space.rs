@@ -222,7 +222,7 @@ pub enum Pins {
 }
 
 /// The next backups read the whole disks.
-pub(super) fn release_backup_bases(points: &mut RestorePoints) {
+pub fn release_backup_bases(points: &mut RestorePoints) {
     for last in points.backups.values_mut().filter_map(|state| state.last.as_mut()) {
         last.volumes.clear();
     }

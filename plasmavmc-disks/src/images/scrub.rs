@@ -18,13 +18,16 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use plasmavmc_core::images::scrub::{
-    ImageHealth, ImageScrub, files_in_use, files_of_vm, is_due, max_file_bytes, pulled_at_ms,
+    ImageHealth, ImageScrub, backed_up_clones, files_in_use, files_of_vm, is_due, max_file_bytes, pulled_at_ms,
 };
 use plasmavmc_core::pools::is_caretaker;
+use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::snapshots::scrub::DEFAULT_INTERVAL_DAYS;
+use plasmavmc_core::snapshots::space::release_backup_bases;
 use plasmavmc_images::import::{ConvertedImage, ImportedImage};
 use plasmavmc_kvm::images::layers::{drop_page_cache, rename_durably};
 use plasmavmc_kvm::pool_fs;
+use plasmavmc_store::StoreError;
 use plasmavmc_store::clock::{millis, wall_ms};
 use plasmavmc_types::{ImageDigest, PoolName, ShortName, VmSpec, Volume};
 use rustix::fs::OFlags;
@@ -78,9 +81,25 @@ impl ImageManager {
     /// Verifies and repairs the images of a VM's disks on this host, at full speed. Returns a sentence for each one that
     /// is or was damaged, or could not be checked, and whether damage is left.
     pub async fn scrub_images_of(&self, spec: &VmSpec) -> (Vec<String>, bool) {
+        self.scrub_files(files_of_vm(spec)).await
+    }
+
+    /// The same before whole disks are copied. A file that was just repaired is left out: it was verified then, and a clean
+    /// scrub would end its warning.
+    pub async fn verify_images_of(&self, spec: &VmSpec) -> (Vec<String>, bool) {
+        let mut volumes = files_of_vm(spec);
+        volumes.retain(|it| {
+            let file = self.image_file(it.pool.clone(), it.volume.clone());
+            let last = file.and_then(|file| self.last_scrub(&file));
+            last.is_none_or(|last| last.health != ImageHealth::Repaired)
+        });
+        self.scrub_files(volumes).await
+    }
+
+    async fn scrub_files(&self, volumes: BTreeSet<Volume>) -> (Vec<String>, bool) {
         let host = self.deps.cache.read(|view| view.host_name(self.deps.host));
         let (mut findings, mut is_damaged) = (Vec::new(), false);
-        for Volume { pool, volume } in files_of_vm(spec) {
+        for Volume { pool, volume } in volumes {
             // Disks in Ceph read no file.
             let is_read = self.deps.pools.ceph(&pool).is_none();
             let Some(file) = self.image_file(pool, volume).filter(|_| is_read) else {
@@ -231,11 +250,29 @@ impl ImageManager {
     async fn repair_from_spare(&self, file: &ImageFile, max_bytes: u64) -> io::Result<()> {
         let spare = self.spare_path(file);
         let may_rename = !self.is_shared_directory(&file.pool);
-        let repaired = repair(&spare, &file.path(), &file.volume, max_bytes, may_rename).await;
+        let repaired = match self.forget_backup_bases(file).await {
+            Ok(()) => repair(&spare, &file.path(), &file.volume, max_bytes, may_rename).await,
+            Err(error) => Err(io::Error::other(error)),
+        };
         // If this fails, the cleaner removes it later.
         let _ = run_io(move || pool_fs::remove_file(spare)).await;
         repaired?;
         self.record(file, wall_ms(), ImageHealth::Repaired).await;
+        Ok(())
+    }
+
+    /// Backups may have copied the damage, and each later one would inherit it. This comes before the repair, after which
+    /// nothing would tell that it is needed.
+    async fn forget_backup_bases(&self, file: &ImageFile) -> Result<(), StoreError> {
+        let image = Volume {
+            pool: file.pool.clone(),
+            volume: file.volume.clone(),
+        };
+        for vm in self.deps.cache.read(|view| backed_up_clones(view, &image)) {
+            self.store
+                .change(|view, _| Ok::<_, StoreError>((edit_restore_points(view, vm, release_backup_bases), ())))
+                .await?;
+        }
         Ok(())
     }
 

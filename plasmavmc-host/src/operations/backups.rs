@@ -17,7 +17,7 @@ use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
 use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, Reason, ShortName, VmId};
 use tokio::time::timeout;
 
-use super::DiskOperation;
+use super::{DiskOperation, with_notes};
 
 /// How long a backup waits for a VM that starts or stops.
 const VM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,19 +49,12 @@ pub async fn write_backup(
         .await?;
     let mut writer = BackupWorker::start(&repository, operation.backup_cache(), WorkerRequest::Write(new)).await?;
     let before = writer.read_sizes().await?;
-    // The worker has checked the owner. The backup may get into the repository even if this host dies before its end.
-    if operation.with_view(|view| !backups::backup_state(view, vm, target).is_owned) {
-        operation
-            .commit(|view| {
-                Ok(backups::edit_backup_state(view, vm, target, |state| {
-                    state.is_owned = true
-                }))
-            })
-            .await?;
-    }
+    record_ownership(operation, vm, target).await?;
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
+    let is_full = sealed.disks.iter().any(|(name, disk)| since(name, disk).is_none());
+    let image_notes = verify_images(operation, &sealed, is_full).await;
     let readers = disks.open_sealed_disks(&sealed, since).await?;
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     operation.report_step(format!("uploading disks to {target}"), read_bytes);
@@ -90,7 +83,32 @@ pub async fn write_backup(
         .await?;
     expire_backups(operation, vm, target, plan).await?;
     let problem = operation.with_view(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
-    Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
+    let text = summary(&backup, read_bytes, &sealed, problem.unwrap_or_default());
+    Ok(with_notes(&text, image_notes))
+}
+
+/// The worker has checked the owner. The backup may get into the repository even if this host dies before its end.
+async fn record_ownership(operation: &DiskOperation, vm: VmId, target: &ShortName) -> Result<(), OperationError> {
+    if operation.with_view(|view| !backups::backup_state(view, vm, target).is_owned) {
+        operation
+            .commit(|view| {
+                Ok(backups::edit_backup_state(view, vm, target, |state| {
+                    state.is_owned = true
+                }))
+            })
+            .await?;
+    }
+    Ok(())
+}
+
+/// Only a full backup reads the images anyway. It goes on after damage, because it may be all that can be saved.
+async fn verify_images(operation: &DiskOperation, sealed: &SealedDisks, is_full: bool) -> Vec<String> {
+    if !is_full {
+        return Vec::new();
+    }
+    let (mut notes, is_damaged) = operation.disks.context.images.verify_images_of(&sealed.spec).await;
+    notes.extend(is_damaged.then(|| "this backup may contain that damage".to_owned()));
+    notes
 }
 
 fn backup_metadata(

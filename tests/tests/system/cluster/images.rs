@@ -64,6 +64,12 @@ rot 1; says 'h1: image base in pool default was damaged and has been repaired' p
 soon says 'host h1: image base in pool default was damaged' plasmavmc cluster status
 rot 2; says 'h2: image base in pool default was damaged and has been repaired' plasmavmc vm scrub db; cmp good $(image 2)
 
+# A full backup verifies the image. After a repair, the next backup is a full one again.
+plasmavmc backup target add nas $LAB/nas; plasmavmc vm scrub db
+rot 1; says 'has been repaired' plasmavmc backup create db; cmp good $(image 1)
+rot 1; says 'has been repaired' plasmavmc vm scrub db; plasmavmc vm scrub db
+rot 1; says 'has been repaired' plasmavmc backup create db
+
 rot 1; rot 2; refuses 'h1: image base in pool default is damaged and not repaired' plasmavmc vm scrub db
 soon says 'host h1: image base in pool default is damaged' plasmavmc cluster status
 plasmavmc image import base.raw; cmp good $(image 1)
