@@ -383,6 +383,15 @@ mod tests {
         assert!(is_limited || !plasmavmc_sandbox::can_switch_users(), "{output:?}");
     }
 
+    #[tokio::test]
+    async fn a_program_with_the_network_gets_no_socket_that_hides_its_user_from_the_firewall() {
+        let mut perl = Tool::job("perl").with_network().command().await.unwrap();
+        // TCP, and SMC as a family and as a protocol. 38 is ENOSYS.
+        let script = "print socket(S, $$_[0], 1, $$_[1]) ? 0 : $! + 0, ' ' for [2, 0], [43, 0], [2, 256]";
+        let output = perl.args(["-e", script]).output().await.unwrap();
+        assert_eq!(output.stdout, b"0 38 38 ", "{output:?}");
+    }
+
     #[test]
     fn each_ceph_pool_has_a_user_of_its_own() {
         let uid = |pool: &str| {

@@ -76,11 +76,26 @@ pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
         clones.push(clone_flag(CLONE_THREAD, 0)?);
     }
     let always = |call| (call, Vec::new());
-    let denied = denied.into_iter().map(always).chain([(SYS_clone, clones)]);
+    let sockets = has_network.then_some((SYS_socket, unusual_sockets()?));
+    let denied = denied
+        .into_iter()
+        .map(always)
+        .chain([(SYS_clone, clones)])
+        .chain(sockets);
     Ok(vec![
         compile(denied.collect(), ENOSYS)?,
         compile(IGNORED_CALLS.map(always).into(), 0)?,
     ])
+}
+
+/// The kernel sends the packets of protocols such as SMC, RDS and RxRPC from sockets of its own, in which the firewall
+/// sees no user. SMC then falls back to plain TCP. It is both a family and a protocol of IP.
+fn unusual_sockets() -> Result<Vec<SeccompRule>, BackendError> {
+    let above = |argument: u8, last: c_int| {
+        let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::Gt, last as u64)?;
+        SeccompRule::new(vec![condition])
+    };
+    Ok(vec![above(0, AF_NETLINK)?, above(2, IPPROTO_RAW)?])
 }
 
 /// The calls with which a daemon keeps capabilities when it gives up root, or leaves its working directory or its process
