@@ -269,10 +269,7 @@ impl<'a> DiskMover<'a> {
     /// Stages the content and the firmware state of a VM that cannot start. `on_size` gets the bytes to copy.
     pub async fn copy_content(&self, moved: &VmSpec, on_size: impl FnOnce(u64) + Send) -> Result<(), DisksError> {
         let (disks, vm, spec) = (self.disks, self.vm, self.disks.spec(self.vm)?);
-        // No later repair of an image reaches this copy.
-        if let (findings, true) = disks.context.images.verify_images_of(&spec).await {
-            return Err(DisksError::Damaged(findings.join("; ")));
-        }
+        disks.require_intact_images(&spec).await?;
         disks.context.fence_old_writers(vm, spec.own_pools()).await?;
         // A resync may seal the disks, which renames their files.
         let lock = disks.context.vm_locks.lock(vm).await;

@@ -210,6 +210,14 @@ impl DiskManager {
             .await
     }
 
+    /// Comes before a copy of whole disks, which no later repair of their images would reach.
+    pub async fn require_intact_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
+        match self.context.images.verify_images_of(spec).await {
+            (findings, true) => Err(DisksError::Damaged(findings.join("; "))),
+            (_, false) => Ok(()),
+        }
+    }
+
     /// Fails if a sealed layer of this disk or snapshot is damaged. The operation that reads it keeps merges away.
     pub async fn verify_source(
         &self,
@@ -217,7 +225,9 @@ impl DiskManager {
         on_progress: &(dyn Fn(usize) + Sync),
     ) -> Result<(), DisksError> {
         let (vm, disk) = (source.vm, &source.disk);
-        let paths = self.vm_paths(vm, &self.created_spec(vm)?).await?;
+        let spec = self.created_spec(vm)?;
+        self.require_intact_images(&spec).await?;
+        let paths = self.vm_paths(vm, &spec).await?;
         if !paths.has_layers(disk) {
             return Ok(());
         }

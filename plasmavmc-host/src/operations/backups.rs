@@ -54,6 +54,7 @@ pub async fn write_backup(
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
     let is_full = sealed.disks.iter().any(|(name, disk)| since(name, disk).is_none());
+    let is_incremental = sealed.disks.iter().any(|(name, disk)| since(name, disk).is_some());
     let image_notes = verify_images(operation, &sealed, is_full).await;
     let readers = disks.open_sealed_disks(&sealed, since).await?;
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
@@ -77,7 +78,7 @@ pub async fn write_backup(
     operation
         .commit(|view| {
             Ok(backups::edit_backup_state(view, vm, target, |state| {
-                record_success(view, state, &last, plan)
+                record_success(view, state, &last, plan, is_incremental)
             }))
         })
         .await?;
@@ -131,8 +132,19 @@ fn backup_metadata(
     }
 }
 
-fn record_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, plan: Option<&ShortName>) {
-    (state.last, state.failure) = (Some(last.clone()), None);
+fn record_success(
+    view: &ClusterView,
+    state: &mut BackupState,
+    last: &LastBackup,
+    plan: Option<&ShortName>,
+    is_incremental: bool,
+) {
+    let mut next = last.clone();
+    // The base was given up meanwhile, as for the repair of an image. This backup has whatever was wrong with it.
+    if is_incremental && state.last.as_ref().is_some_and(|base| base.volumes.is_empty()) {
+        next.volumes.clear();
+    }
+    (state.last, state.failure) = (Some(next), None);
     let planned = &mut state.planned_at_ms;
     planned.extend(plan.map(|plan| (plan.clone(), last.created_at_ms)));
     planned.retain(|plan, _| view.backup_plans.contains_key(plan));

@@ -72,6 +72,7 @@ rot 1; says 'has been repaired' plasmavmc backup create db
 
 rot 1; rot 2; refuses 'h1: image base in pool default is damaged and not repaired' plasmavmc vm scrub db
 soon says 'host h1: image base in pool default is damaged' plasmavmc cluster status
+refuses 'is damaged' plasmavmc vm export db out; refuses 'is damaged' plasmavmc vm clone db twin
 plasmavmc image import base.raw; cmp good $(image 1)
 
 # The first pool of h1 has the damaged file, and the second one the only intact one.
