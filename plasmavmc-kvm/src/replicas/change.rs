@@ -11,14 +11,13 @@ use super::replica::{
     ReplicaName, failing_node, gate_node, gate_options, is_replica, placeholder_node, quorum_node, quorum_options,
     temporary_child_node,
 };
+use super::sockets::BLOCKED_TIMEOUT;
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::{disk_node, top_node_options};
 use crate::file;
 use crate::pool_fs::if_exists;
 use crate::qmp::{Qmp, QmpError};
 
-/// After this time, QEMU's main loop counts as blocked.
-const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
 /// If QEMU has not answered this long after a yank, it waits for another disk. The guest waits this long for each disk.
 const YANK_WAKE_UP_TIMEOUT: Duration = Duration::from_millis(20);
 
@@ -48,11 +47,15 @@ impl Replication {
     /// Pauses the guest, and removes all other replicas, whether they respond or not. They must already be recorded as
     /// out of sync: failed writes are retried without them. If this fails, call it again.
     pub async fn retain_replicas(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
-        self.disconnect_others(staying).await?;
+        let leaving = self.query_other_nodes(staying).await?;
+        self.yank_nodes(&leaving).await?;
 
-        let plans = self.plan_quorum_change(staying).await?;
-        self.halt_guest().await?;
-        self.execute_plans(plans).await?;
+        let change = async {
+            let plans = self.plan_quorum_change(staying).await?;
+            self.halt_guest().await?;
+            self.execute_plans(plans).await
+        };
+        self.unblock_during(&leaving, change).await?;
         self.finish_change()
     }
 
@@ -139,35 +142,37 @@ impl Replication {
         self.yank_nodes(&self.replica_nodes(replicas)).await
     }
 
-    /// Disconnects all replicas but these, including those that the caller does not know.
-    async fn disconnect_others(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+    /// The nodes of all replicas but these, including those that the caller does not know.
+    async fn query_other_nodes(&self, staying: &[ReplicaName]) -> Result<Vec<String>, ReplicationError> {
         let staying = self.replica_nodes(staying);
         let connections = self.qmp.execute_oob("query-yank", json!({}), COMMAND_TIMEOUT).await?;
         let connections = connections.as_array().into_iter().flatten();
         let nodes = connections.filter_map(|connection| connection["node-name"].as_str());
         let others = nodes.map(str::to_owned).filter(|node| !staying.contains(node));
-        self.yank_nodes(&others.collect::<Vec<_>>()).await
+        Ok(others.collect())
     }
 
-    /// Sends `yank` in band, so that QEMU's main loop executes it.
+    /// Sends `yank` in band, so that QEMU's main loop executes it. If that is blocked, as it is while it waits for a
+    /// silent replica, the connections are shut down from outside first.
     ///
-    /// Out of band, it runs on another thread and takes two locks in the opposite order of NBD's reconnect, which the
-    /// main loop starts right after a failed write: QEMU can deadlock. So that is only for a main loop that is blocked,
-    /// as it is while it waits for a silent replica, and for one node at a time: each cut may wake the main loop.
+    /// Out of band, `yank` runs on another thread and takes two locks in the opposite order of NBD's reconnect, which
+    /// the main loop starts right after a failed write: QEMU can deadlock. So that is only the last resort of a server
+    /// that cannot get at the sockets, and for one node at a time: each cut may wake the main loop.
     pub(super) async fn yank_nodes(&self, nodes: &[String]) -> Result<(), ReplicationError> {
-        let mut timeout = YANK_IN_BAND_TIMEOUT;
+        let mut timeout = BLOCKED_TIMEOUT;
         for node in nodes {
             let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });
-            let result = match self.qmp.execute_raw("yank", instances.clone(), timeout).await {
-                Err(QmpError::TimedOut { .. } | QmpError::NotSent { .. }) => {
+            let mut result = self.qmp.execute_raw("yank", instances.clone(), timeout).await;
+            timeout = BLOCKED_TIMEOUT;
+            if matches!(result, Err(QmpError::TimedOut { .. } | QmpError::NotSent { .. })) {
+                let has_address = self.addresses.lock().contains_key(node);
+                if has_address && self.shut_down_connections(nodes).await.is_ok() {
+                    result = self.unblock_during(nodes, self.qmp.execute("yank", instances)).await;
+                } else {
                     timeout = YANK_WAKE_UP_TIMEOUT;
-                    self.qmp.execute_oob("yank", instances, COMMAND_TIMEOUT).await
+                    result = self.qmp.execute_oob("yank", instances, COMMAND_TIMEOUT).await;
                 }
-                result => {
-                    timeout = YANK_IN_BAND_TIMEOUT;
-                    result
-                }
-            };
+            }
             ignore_refusal(result)?;
         }
         Ok(())

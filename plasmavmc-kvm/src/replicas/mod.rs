@@ -17,14 +17,15 @@
 //!
 //! Must never happen: the guest resumes with half of a change, or with a replica too few or too many
 //! (resuming compares them; if somebody else sends `cont` in the middle of a change, writes fail, or the
-//! replica does not join); QEMU waits for an unresponsive replica: its connections are cut first, by commands that QEMU
-//! executes even while it waits.
+//! replica does not join); QEMU waits for an unresponsive replica: its connections are cut first, from outside if QEMU
+//! already waits.
 
 mod change;
 pub(crate) mod graph;
 pub(crate) mod key;
 mod probe;
 mod replica;
+mod sockets;
 mod sync;
 mod watch;
 
@@ -41,6 +42,7 @@ use crate::file;
 use crate::qmp::{ConnectError, FreezeProbe, Qmp, QmpError, connect_oob};
 
 use graph::BlockGraph;
+use sockets::NodeAddresses;
 
 pub use key::ReplicaKey;
 pub use replica::{ReplicaEndpoint, ReplicaName};
@@ -93,6 +95,7 @@ pub struct Replication {
     directory: PathBuf,
     qmp: Qmp,
     disks: Vec<Disk>,
+    addresses: NodeAddresses,
 }
 
 impl Replication {
@@ -108,6 +111,7 @@ impl Replication {
             directory: directory.to_owned(),
             qmp: connection.qmp,
             disks: spec.disks.iter().filter(|disk| is_replicable(disk)).cloned().collect(),
+            addresses: NodeAddresses::default(),
         })
     }
 
@@ -136,6 +140,10 @@ impl Replication {
         };
         let replicas: Vec<ReplicaName> = known.iter().filter(is_in).cloned().collect();
         let is_complete = self.disks.iter().all(|disk| graph.has_exact_members(disk, &replicas));
+        if !known.is_empty() || !is_complete {
+            // This learns the addresses of the connections that the last server has made.
+            self.query_block_nodes().await?;
+        }
         if is_complete {
             // The last server may have ended just before the first command of a change, or just after the last one.
             self.finish_change()?;

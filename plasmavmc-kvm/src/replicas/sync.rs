@@ -1,7 +1,7 @@
 //! Connects QEMU to replicas, and disconnects it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use plasmavmc_types::Disk;
 use serde_json::{Value, json};
@@ -26,8 +26,13 @@ impl BlockNodes {
         size.and_then(Value::as_u64).unwrap_or_default()
     }
 
-    pub fn file_name(&self, node: &str) -> Option<&str> {
-        self.0.get(node)?.get("file")?.as_str()
+    pub fn nbd_address(&self, node: &str) -> Option<SocketAddr> {
+        parse_nbd_address(self.0.get(node)?.get("file")?.as_str()?)
+    }
+
+    fn nbd_addresses(&self) -> BTreeMap<String, SocketAddr> {
+        let with_address = |node: &String| Some((node.clone(), self.nbd_address(node)?));
+        self.0.keys().filter_map(with_address).collect()
     }
 
     /// How many bytes a bitmap marks; `None`: there is no such bitmap.
@@ -38,6 +43,7 @@ impl BlockNodes {
 }
 
 impl Replication {
+    /// Also remembers the addresses of the NBD nodes.
     pub(super) async fn query_block_nodes(&self) -> Result<BlockNodes, ReplicationError> {
         let answer = self.qmp.execute("query-named-block-nodes", json!({ "flat": true }));
         let mut answer = answer.await?;
@@ -46,7 +52,9 @@ impl Replication {
             let name = node.get("node-name")?.as_str()?.to_owned();
             Some((name, node))
         });
-        Ok(BlockNodes(named.collect()))
+        let nodes = BlockNodes(named.collect());
+        *self.addresses.lock() = nodes.nbd_addresses();
+        Ok(nodes)
     }
 
     /// Starts to watch for writes of the guest, for [`Self::check_no_writes`].
@@ -139,6 +147,7 @@ impl Replication {
                 address,
                 problem: problem.to_string(),
             })?;
+        self.addresses.lock().insert(name.node_name(disk), address);
         self.qmp
             .execute("blockdev-add", name.blockdev_options(disk, address))
             .await?;
@@ -153,9 +162,11 @@ impl Replication {
     }
 
     async fn delete_replica_nodes(&self, disk: &Disk, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
-        for name in replicas {
-            let node = json!({ "node-name": name.node_name(disk) });
-            ignore_refusal(self.execute_qmp("blockdev-del", node).await)?;
+        // QEMU flushes a node before it deletes it.
+        let nodes = Vec::from_iter(replicas.iter().map(|name| name.node_name(disk)));
+        for node in &nodes {
+            let deleted = self.execute_qmp("blockdev-del", json!({ "node-name": node }));
+            ignore_refusal(self.unblock_during(&nodes, deleted).await)?;
         }
         Ok(())
     }
@@ -173,5 +184,27 @@ impl Replication {
             )?;
         }
         Ok(())
+    }
+}
+
+/// Reads `nbd://HOST:PORT/EXPORT`. Older versions of QEMU write no brackets around an IPv6 address.
+fn parse_nbd_address(file: &str) -> Option<SocketAddr> {
+    let (authority, _) = file.strip_prefix("nbd://")?.split_once('/')?;
+    let (host, port) = authority.rsplit_once(':')?;
+    let host: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
+    Some(SocketAddr::new(host, port.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_a_replica_is_read_from_its_name() {
+        let check = |file, expected: &str| assert_eq!(parse_nbd_address(file), expected.parse().ok(), "{file}");
+        check("nbd://10.0.0.2:4711/1.2.boot/root", "10.0.0.2:4711");
+        check("nbd://fd00::2:4711/1.2.boot/root", "[fd00::2]:4711");
+        check("nbd://[fd00::2]:4711/1.2.boot/root", "[fd00::2]:4711");
+        check("/pool/root", "");
     }
 }

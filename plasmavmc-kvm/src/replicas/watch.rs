@@ -1,7 +1,7 @@
 //! Detects that a replica or the local disk has failed. QEMU reports errors, but waits for an unresponsive replica
 //! forever.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -48,9 +48,7 @@ impl Replication {
 
     async fn wait_until_unresponsive(&self, nodes: &[String], timeout: Duration) -> String {
         let found = self.query_block_nodes().await.ok();
-        let addresses = nodes
-            .iter()
-            .map(|node| parse_nbd_address(found.as_ref()?.file_name(node)?));
+        let addresses = nodes.iter().map(|node| found.as_ref()?.nbd_address(node));
         let Some(addresses) = addresses.collect::<Option<Vec<SocketAddr>>>() else {
             return "QEMU did not report the address of the replica".to_owned();
         };
@@ -104,26 +102,4 @@ fn quorum_write_error<'a>(event: &'a QmpEvent, nodes: &[String]) -> Option<&'a s
     let is_about_them = nodes.iter().any(|node| text("node-name") == Some(node));
     let is_write = event.name == "QUORUM_REPORT_BAD" && text("type") != Some("read");
     (is_write && is_about_them).then(|| text("error").unwrap_or_default())
-}
-
-/// Reads `nbd://HOST:PORT/EXPORT`. Older versions of QEMU write no brackets around an IPv6 address.
-fn parse_nbd_address(file: &str) -> Option<SocketAddr> {
-    let (authority, _) = file.strip_prefix("nbd://")?.split_once('/')?;
-    let (host, port) = authority.rsplit_once(':')?;
-    let host: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
-    Some(SocketAddr::new(host, port.parse().ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_address_of_a_replica_is_read_from_its_name() {
-        let check = |file, expected: &str| assert_eq!(parse_nbd_address(file), expected.parse().ok(), "{file}");
-        check("nbd://10.0.0.2:4711/1.2.boot/root", "10.0.0.2:4711");
-        check("nbd://fd00::2:4711/1.2.boot/root", "[fd00::2]:4711");
-        check("nbd://[fd00::2]:4711/1.2.boot/root", "[fd00::2]:4711");
-        check("/pool/root", "");
-    }
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_types::{DiskLocation, ShortName, VmName, VmSpec, VmSpecFields};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, UnixListener};
 
 use super::*;
 
@@ -89,39 +89,40 @@ async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
     }
 }
 
-/// An NBD server that fails at the first request of each connection: it disconnects, or never answers.
-async fn failing_replica(socket: PathBuf, disconnects: bool) {
+/// Serves NBD, and fails at the first request: it disconnects, or never answers.
+async fn serve_and_fail(mut client: impl AsyncRead + AsyncWrite + Unpin, disconnects: bool) -> std::io::Result<()> {
     const EXPORT_NAME: u32 = 1;
     const REPLY: u64 = 0x3_e889_0455_65a9;
     const UNSUPPORTED: u32 = 0x8000_0001;
     const CAN_FLUSH: u16 = 5;
-    let serve = async move |mut client: UnixStream| {
-        client.write_all(b"NBDMAGICIHAVEOPT\0\x03").await?;
-        client.read_u32().await?;
-        loop {
-            client.read_u64().await?;
-            let (option, length) = (client.read_u32().await?, client.read_u32().await?);
-            client.read_exact(&mut vec![0; length as usize]).await?;
-            if option == EXPORT_NAME {
-                break;
-            }
-            client.write_u64(REPLY).await?;
-            for word in [option, UNSUPPORTED, 0] {
-                client.write_u32(word).await?;
-            }
+    client.write_all(b"NBDMAGICIHAVEOPT\0\x03").await?;
+    client.read_u32().await?;
+    loop {
+        client.read_u64().await?;
+        let (option, length) = (client.read_u32().await?, client.read_u32().await?);
+        client.read_exact(&mut vec![0; length as usize]).await?;
+        if option == EXPORT_NAME {
+            break;
         }
-        client.write_u64(SIZE_BYTES).await?;
-        client.write_u16(CAN_FLUSH).await?;
-        client.read_exact(&mut [0; 28]).await?;
-        if !disconnects {
-            client.read_to_end(&mut Vec::new()).await?;
+        client.write_u64(REPLY).await?;
+        for word in [option, UNSUPPORTED, 0] {
+            client.write_u32(word).await?;
         }
-        std::io::Result::Ok(())
-    };
+    }
+    client.write_u64(SIZE_BYTES).await?;
+    client.write_u16(CAN_FLUSH).await?;
+    client.read_exact(&mut [0; 28]).await?;
+    if !disconnects {
+        client.read_to_end(&mut Vec::new()).await?;
+    }
+    Ok(())
+}
+
+async fn failing_replica(socket: PathBuf, disconnects: bool) {
     let listener = UnixListener::bind(socket).unwrap();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(async move { serve(client).await });
+            tokio::spawn(serve_and_fail(client, disconnects));
         }
     });
 }
@@ -194,10 +195,7 @@ async fn cut_off_in_time(disks: usize, attached: usize) {
         tokio::join!(biased; copies.execute_qmp("human-monitor-command", write), copies.disconnect_replicas(&replicas));
     assert!(written.is_ok() && cut.is_ok(), "{written:?}, {cut:?}");
     let took = begun.elapsed();
-    assert!(
-        (YANK_IN_BAND_TIMEOUT..YANK_IN_BAND_TIMEOUT * 16).contains(&took),
-        "{took:?}"
-    );
+    assert!((BLOCKED_TIMEOUT..BLOCKED_TIMEOUT * 16).contains(&took), "{took:?}");
 }
 
 #[tokio::test]
@@ -239,6 +237,40 @@ async fn cut_silent_and_reset_connections(rounds: u64) {
 #[tokio::test]
 async fn a_replica_is_cut_off_while_one_disk_waits_and_the_others_were_reset() {
     cut_silent_and_reset_connections(5).await;
+}
+
+/// Adds the node of a replica that accepts every TCP connection, and answers no request.
+async fn add_silent_tcp_node(copies: &Replication, node: &str) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port().to_string();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(serve_and_fail(client, false));
+        }
+    });
+    let server = json!({ "type": "inet", "host": "127.0.0.1", "port": port });
+    let options = json!({ "driver": "nbd", "node-name": node, "server": server, "export": "disk" });
+    copies.execute_qmp("blockdev-add", options).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_blocked_qemu_is_freed_without_a_command_out_of_band_even_if_it_reconnects() {
+    let (qemu, mut copies) = start_with_disks(1).await;
+    // QEMU refuses commands out of band on this connection.
+    copies.qmp.clone().close().await;
+    let monitor = qemu.directory.path().join(file::REPLICATION_SOCKET);
+    copies.qmp = crate::qmp::connect(&monitor, COMMAND_TIMEOUT).await.unwrap().qmp;
+    let replicas = [ReplicaName::new("b", 1, 1)];
+    let node = replicas[0].node_name(&copies.disks[0]);
+    add_silent_tcp_node(&copies, &node).await;
+    copies.attached_replicas(&replicas).await.unwrap();
+
+    let write = json!({ "command-line": format!("qemu-io {node} \"write 0 4k\"") });
+    let writes = vec![("human-monitor-command", write); 4];
+    let (written, detached) =
+        tokio::join!(biased; copies.qmp.execute_all(writes, COMMAND_TIMEOUT), copies.detach_replicas(&replicas));
+    assert!(written.is_ok() && detached.is_ok(), "{written:?}, {detached:?}");
+    assert!(!copies.query_block_graph().await.unwrap().has_node(&node));
 }
 
 mod slow {
