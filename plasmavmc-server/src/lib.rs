@@ -6,6 +6,7 @@
 //!   alerts     on the Raft leader: view -> core::alerts -> mail and webhook
 //!   cluster    founding and joining a cluster, the cluster port
 //!   bridge     setup-bridge: puts the network card of this host into a bridge
+//!   listen     binds the ports, and takes them back from confined processes
 //!   serve      starts and stops all of it, in order
 //!   program    the body of `main`
 //! ```
@@ -21,6 +22,7 @@ pub mod cluster;
 pub mod config;
 pub mod control;
 pub mod kill_vms;
+mod listen;
 pub mod program;
 mod recover;
 pub mod serve;

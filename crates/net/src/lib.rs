@@ -22,6 +22,7 @@ mod dnsmasq;
 mod error;
 mod firewall;
 mod frames;
+pub mod holders;
 mod host;
 mod limits;
 mod links;

@@ -20,7 +20,6 @@ use chainfire::kv::{Kv, KvLimits};
 use chainfire::node::{Node, NodeOptions, StartError, StartMode};
 use chainfire::raft::timing::RaftTiming;
 use chainfire::service::{member_routes, require_http2, serve_connections};
-use chainfire::transport;
 use chainfire::transport::{AcceptMode, BindError, PeerInfo};
 use parking_lot::Mutex;
 use plasmavmc_api::networks::exposed;
@@ -53,6 +52,7 @@ use crate::alerts::Alerter;
 use crate::certificate::CertificateTasks;
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, ControllerPeers};
+use crate::listen::bind_port;
 
 /// Maximum connections from other servers. Each has a few, plus one per forwarded guest connection: the API limits
 /// those to fewer than this, so the store always has capacity.
@@ -152,9 +152,7 @@ impl MemberStarter {
     pub async fn start_store(&self, start: StartMode, endpoint: MemberEndpoint) -> Result<StartedStore, MemberError> {
         // Bound before the member starts: others may call as soon as it belongs to the cluster.
         let address = self.config.server.cluster_listen.to_string();
-        let bound = self
-            .raft
-            .spawn(task::boxed(async move { transport::bind(&address).await }));
+        let bound = self.raft.spawn(task::boxed(async move { bind_port(&address).await }));
         let listener = bound.await.map_err(|_| MemberError::ComponentStopped)??;
         let options = NodeOptions {
             directory: self.config.directories.chainfire.clone(),

@@ -40,14 +40,12 @@ use std::time::Duration;
 
 use chainfire::node::NodePhase;
 use chainfire::service::{serve_client_connections, serve_local_connections};
-use chainfire::transport;
 use chainfire::transport::{AcceptMode, BindError};
 use futures::future::join_all;
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_types::local_socket_name;
 use tokio::net::unix::UCred;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
@@ -57,6 +55,7 @@ pub use data_dir::{DataDirError, create_and_lock as claim_directory};
 use crate::cluster::feature_level::{self, FeatureLevelError};
 use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, MemberStarter, identity};
 use crate::config::{Config, StartupMode, default_host_name};
+use crate::listen::{bind_local_socket, bind_port};
 use allowed_hosts::AllowedHosts;
 use plasmavmc_api::{ApiError, current_member};
 use plasmavmc_store::task;
@@ -81,10 +80,7 @@ pub enum ServeError {
     Ksm(#[source] std::io::Error),
     #[error(transparent)]
     Bind(#[from] BindError),
-    #[error(
-        "cannot listen on the Unix socket for local clients; 'ss -lxp | grep @plasmavmc/' shows \
-         which process is using it"
-    )]
+    #[error("cannot listen on the Unix socket for local clients")]
     LocalSocket(#[source] std::io::Error),
     #[error("failed to start threads")]
     Threads(#[source] std::io::Error),
@@ -117,7 +113,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
             Some(Arc::new(init_hypervisor(&config).await?))
         }
     };
-    let listener = transport::bind(&config.server.listen.to_string()).await?;
+    let listener = bind_port(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
     let proxmox_listener = bind_proxmox_port(&config).await?;
     let group = access::socket::listen_for_group(&config.directories.run);
@@ -153,7 +149,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     };
     let (accepts, router) = (enrolment.client_accept_mode(), port.router()?);
     let clients = serve_clients(listener, proxmox_listener, group, accepts, router, streams.clone());
-    let clients = task::spawn(clients.map_err(ServeError::LocalSocket)?);
+    let clients = task::spawn(clients.await.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
         ended = run_member(&enrolment, startup_mode, &state) => ended,
@@ -174,13 +170,13 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
 
 async fn bind_proxmox_port(config: &Config) -> Result<Option<TcpListener>, ServeError> {
     match &config.server.proxmox_listen {
-        Some(address) => Ok(Some(transport::bind(&address.to_string()).await?)),
+        Some(address) => Ok(Some(bind_port(&address.to_string()).await?)),
         None => Ok(None),
     }
 }
 
 /// Serves the client port, and its Unix sockets for the programs of this machine.
-fn serve_clients(
+async fn serve_clients(
     listener: TcpListener,
     second_listener: Option<TcpListener>,
     group_socket: Option<UnixListener>,
@@ -188,7 +184,7 @@ fn serve_clients(
     router: axum::Router,
     stop: CancellationToken,
 ) -> std::io::Result<impl Future<Output = ()>> {
-    let local = UnixListener::bind(local_socket_name(listener.local_addr()?))?;
+    let local = bind_local_socket(listener.local_addr()?).await?;
     let serve_local = |socket: UnixListener, is_trusted: fn(&UnixStream, UCred) -> bool| {
         serve_local_connections(socket, is_trusted, router.clone(), MAX_CLIENT_CONNECTIONS, stop.clone())
     };

@@ -4,6 +4,7 @@ use chainfire::proto::kv_client::KvClient;
 use chainfire::proto::{DeleteRequest, Op, PutRequest, RangeRequest, TxnRequest, op};
 use plasmavmc_proto::api::ListVmsRequest;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
+use plasmavmc_types::local_socket_name;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tonic::transport::Endpoint;
@@ -67,7 +68,11 @@ impl ClientPortFixture {
         let address = listener.local_addr().unwrap().to_string();
         let (accepts, router) = (enrolment.client_accept_mode(), port.router().unwrap());
         let router_text = format!("{router:?}");
-        tokio::spawn(serve_clients(listener, None, None, accepts, router, stop.clone()).unwrap());
+        tokio::spawn(
+            serve_clients(listener, None, None, accepts, router, stop.clone())
+                .await
+                .unwrap(),
+        );
         Self {
             address,
             router_text,
