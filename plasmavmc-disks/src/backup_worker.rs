@@ -227,7 +227,7 @@ fn memory_limit_mb() -> u64 {
 fn worker_command(program: &Path) -> io::Result<Command> {
     // It enters its sandbox itself, because that needs access to a target that may hang.
     let setup = ChildSetup {
-        cgroup: cgroups::membership_file(true)?,
+        cgroup: cgroups::backup_membership_file()?,
         limits: vec![(Resource::Data, memory_limit_mb() << 20)],
         is_job: true,
         ..ChildSetup::default()

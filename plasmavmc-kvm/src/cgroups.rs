@@ -4,7 +4,8 @@
 //! ROOT/host            the guard and the name servers, once the server that started them has stopped
 //! ROOT/vms/vm-ID       one QEMU. It is frozen as a whole
 //! ROOT/vms/services    swtpm, the storage daemons of replicas and short commands of Ceph, which guests wait for
-//! ROOT/vms/jobs        backups, imports, qemu-img
+//! ROOT/vms/jobs        imports, qemu-img
+//! ROOT/vms/backups     the workers of backups, with one limit of memory for all of them
 //! ```
 
 use std::fs::{self, File};
@@ -15,9 +16,19 @@ use std::sync::OnceLock;
 use plasmavmc_guard::wire::Cgroup;
 use plasmavmc_types::{VmId, VmSpec};
 
+const BACKUPS: &str = "vms/backups";
+/// More than the lowest limit of a single worker.
+const MIN_BACKUPS_MEMORY_MB: u64 = 2560;
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "io"];
-/// The kernel's default is 100. All jobs together get as much as one vCPU: with less, they time out on a busy host.
-const WEIGHTS: [(&str, u16); 4] = [("host", 1000), ("vms", 100), ("vms/services", 400), ("vms/jobs", 100)];
+/// The kernel's default is 100. All jobs together get as much as one vCPU, and so do all backups: with less, they time
+/// out on a busy host.
+const WEIGHTS: [(&str, u16); 5] = [
+    ("host", 1000),
+    ("vms", 100),
+    ("vms/services", 400),
+    ("vms/jobs", 100),
+    (BACKUPS, 100),
+];
 const WEIGHT_PER_VCPU: u32 = 100;
 /// For QEMU itself, and for the code that it translates without KVM.
 const BASE_OVERHEAD_MB: u64 = 1536;
@@ -28,9 +39,9 @@ const DISK_OVERHEAD_MB: u64 = 512;
 static ROOT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
 
 /// Creates the tree below a delegated cgroup. If that fails, everything runs without cgroups.
-pub fn init(root: &Path) {
+pub fn init(root: &Path, host_memory_mb: u64) {
     ROOT.get_or_init(|| {
-        create_tree(root)
+        create_tree(root, host_memory_mb)
             .map(|()| root.to_owned())
             .map_err(|error| error.to_string())
     });
@@ -44,7 +55,7 @@ pub fn root() -> Result<&'static Path, &'static str> {
         .map_err(String::as_str)
 }
 
-fn create_tree(root: &Path) -> io::Result<()> {
+fn create_tree(root: &Path, host_memory_mb: u64) -> io::Result<()> {
     let available = fs::read_to_string(root.join("cgroup.controllers"))
         .map_err(|_| io::Error::other(format!("{} is not a cgroup v2 directory", root.display())))?;
     if let Some(missing) = CONTROLLERS
@@ -76,7 +87,12 @@ fn create_tree(root: &Path) -> io::Result<()> {
         // Not every kernel has this file.
         let _ = write(&root.join(group), "io.weight", &weight.to_string());
     }
-    Ok(())
+    // The resource limits of a worker count neither its shared or read-only mappings nor its children.
+    let limit_mb = (host_memory_mb / 2).max(MIN_BACKUPS_MEMORY_MB);
+    let limit = (limit_mb << 20).to_string();
+    // A kernel without swap lacks this file.
+    let _ = write(&root.join(BACKUPS), "memory.swap.max", &limit);
+    write(&root.join(BACKUPS), "memory.max", &limit)
 }
 
 fn write(group: &Path, name: &str, value: &str) -> io::Result<()> {
@@ -90,7 +106,15 @@ fn write(group: &Path, name: &str, value: &str) -> io::Result<()> {
 
 /// The file with which a job or a service joins its cgroup.
 pub fn membership_file(is_job: bool) -> io::Result<Option<File>> {
-    let group = if is_job { "vms/jobs" } else { "vms/services" };
+    open_members(if is_job { "vms/jobs" } else { "vms/services" })
+}
+
+/// The same for a backup worker.
+pub fn backup_membership_file() -> io::Result<Option<File>> {
+    open_members(BACKUPS)
+}
+
+fn open_members(group: &str) -> io::Result<Option<File>> {
     root()
         .ok()
         .map(|root| File::options().write(true).open(root.join(group).join("cgroup.procs")))
@@ -125,4 +149,25 @@ fn memory_limit_bytes(spec: &VmSpec) -> u64 {
         .map(|disk| DISK_OVERHEAD_MB + disk.size_mb / 1024)
         .sum();
     (spec.memory_mb + spec.memory_mb / 16 + BASE_OVERHEAD_MB + disks_mb) << 20
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backup_workers_share_a_limit_of_memory() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        for group in WEIGHTS.map(|(group, _)| group).into_iter().chain([""]) {
+            fs::create_dir_all(root.join(group)).unwrap();
+            for file in ["cgroup.procs", "cgroup.subtree_control", "cpu.weight", "memory.max"] {
+                fs::write(root.join(group).join(file), "").unwrap();
+            }
+        }
+        fs::write(root.join("cgroup.controllers"), "cpu io memory").unwrap();
+        create_tree(root, 16 << 10).unwrap();
+        let limit = fs::read_to_string(root.join(BACKUPS).join("memory.max")).unwrap();
+        assert_eq!(limit, (8_u64 << 30).to_string());
+    }
 }

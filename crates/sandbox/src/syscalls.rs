@@ -39,6 +39,8 @@ const KERNEL_CALLS: &[c_long] = &[
     SYS_request_key,
     SYS_syslog,
 ];
+/// What these create keeps its memory after the process has ended.
+const SYSTEM_V_CALLS: &[c_long] = &[SYS_shmget, SYS_msgget, SYS_semget];
 /// fchmodat2, setxattrat, removexattrat and file_setattr, which have these numbers on all architectures.
 const NEW_FILE_CALLS: &[c_long] = &[452, 463, 466, 469];
 /// They also work on a file that is open for reading. swtpm gives up if they fail, so they succeed and do nothing.
@@ -68,7 +70,7 @@ pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
         )?;
         SeccompRule::new(vec![condition])
     };
-    let mut denied = [FILE_CALLS, NEW_FILE_CALLS, KERNEL_CALLS, ALIASES].concat();
+    let mut denied = [FILE_CALLS, NEW_FILE_CALLS, KERNEL_CALLS, SYSTEM_V_CALLS, ALIASES].concat();
     let mut clones = vec![clone_flag(CLONE_NEWUSER, CLONE_NEWUSER)?];
     if !has_network {
         denied.extend(NOT_FOR_TOOLS);
@@ -118,4 +120,23 @@ pub fn daemon_filters() -> Result<[BpfProgram; 2], BackendError> {
 fn compile(rules: BTreeMap<c_long, Vec<SeccompRule>>, errno: c_int) -> Result<BpfProgram, BackendError> {
     let action = SeccompAction::Errno(errno.cast_unsigned());
     SeccompFilter::new(rules, SeccompAction::Allow, action, std::env::consts::ARCH.try_into()?)?.try_into()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_confined_process_cannot_leave_shared_memory_behind() {
+        let filters = super::filters(true).unwrap();
+        // The filters apply to this thread and its children.
+        let attempt = || {
+            for filter in &filters {
+                seccompiler::apply_filter(filter).unwrap();
+            }
+            let mut command = std::process::Command::new("ipcmk");
+            command.args(["-M", "4096"]).env("LC_ALL", "C").output().unwrap()
+        };
+        let output = std::thread::scope(|scope| scope.spawn(attempt).join()).unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("not implemented"), "{output:?}");
+    }
 }

@@ -267,7 +267,8 @@ async fn init_hypervisor(config: &Config) -> Result<Hypervisor, ServeError> {
         std::fs::write("/sys/kernel/mm/ksm/run", "1").map_err(ServeError::Ksm)?;
     }
     if let Some(root) = &config.vms.cgroup {
-        plasmavmc_kvm::cgroups::init(root);
+        let memory_mb = plasmavmc_kvm::preflight::host_memory_mb("/proc/meminfo".as_ref());
+        plasmavmc_kvm::cgroups::init(root, memory_mb.unwrap_or(0));
     }
     let qemu = InstalledQemu::find(config.vms.qemu.as_deref())
         .await
