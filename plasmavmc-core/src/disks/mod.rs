@@ -202,7 +202,7 @@ pub enum Action {
     /// Seal one disk here, so that its active layer can be merged into this one.
     Seal(LayerName),
     /// Record checksums for some time. If the layer reads a part of a cluster from damaged data, that is repaired
-    /// instead, or else the cluster gets the entry [`compare::LOST`].
+    /// instead, or else the cluster gets the entry [`compare::LOST`], unless it [`awaits_replica`].
     Record(LayerName, Urgency),
     /// Compare the checksums of a layer with those that other hosts have for this seal: see [`compare`].
     Compare(LayerName, OperationId, Vec<HostId>),
@@ -278,6 +278,12 @@ pub enum Outcome {
     Failed(Failure),
 }
 
+/// Whether damage that [`Action::Record`] could not repair leaves its layer without checksums for now. A cluster that is
+/// marked as lost stays so, and a host that has not answered may have its data.
+pub fn awaits_replica(repair: &Outcome, urgency: Urgency) -> bool {
+    urgency != Urgency::Urgent && matches!(repair, Outcome::Repaired { has_asked_all, .. } if !has_asked_all)
+}
+
 /// How far the verification of a layer has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verification {
@@ -303,6 +309,8 @@ pub struct Owner {
     waiting_since_ms: BTreeMap<LayerName, u64>,
     /// The operations that have begun to read. A comparison must not change what they have verified.
     reading: BTreeSet<OperationId>,
+    /// The layer that last had to wait: see [`awaits_replica`].
+    unrepaired: Option<LayerName>,
     scrub: scrub::Scrubber,
 }
 

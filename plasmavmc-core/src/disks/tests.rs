@@ -228,6 +228,36 @@ fn a_repair_before_checksums_are_recorded_causes_a_scrub_that_reports_it() {
 }
 
 #[test]
+fn damage_beside_a_write_waits_for_a_silent_host_until_space_is_short() {
+    let (cluster, mut owner) = (running(), Owner::default());
+    let unanswered = Outcome::Repaired {
+        clusters: 0,
+        accepted: 0,
+        obsolete: 0,
+        has_asked_all: false,
+    };
+    for (headroom_bytes, waits) in [(u64::MAX, true), (u64::MAX, true), (0, false)] {
+        let mut found = files(1, false);
+        found[0].headroom_bytes = headroom_bytes;
+        found[0].layers.get_mut(ACTIVE).unwrap().used_bytes = 10 << 30;
+        let actions = round(&mut owner, &cluster, 1, |action| match action {
+            Action::Inspect => Outcome::Inspected(found.clone()),
+            Action::Record(..) => unanswered.clone(),
+            Action::Verify(..) => failure(false),
+            _ => Outcome::Done,
+        });
+        let decisions = actions.iter().filter_map(|action| match action {
+            Action::Record(_, urgency) => Some(awaits_replica(&unanswered, *urgency)),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(decisions), [waits], "{actions:?}");
+        let is_reported = |it: &Action| matches!(it, Action::Report(Some(text)) if text.contains("is damaged"));
+        assert_eq!(actions.iter().any(is_reported), waits, "{actions:?}");
+        assert_eq!(owner.pause_ms() > 0, waits);
+    }
+}
+
+#[test]
 fn the_checkpoint_after_a_repair_is_tried_ever_less_often_until_it_succeeds() {
     let (mut cluster, mut owner) = (replicated(), Owner::default());
     let report = ScrubReport {

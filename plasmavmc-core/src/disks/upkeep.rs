@@ -6,8 +6,8 @@ use plasmavmc_types::{OperationId, ScrubReport};
 
 use super::compare::Comparison;
 use super::{
-    Action, DiskFiles, Failure, LayerName, Merge, MergeStep, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS, Role, Urgency,
-    has_reader,
+    Action, DiskFiles, Failure, LayerFile, LayerName, Merge, MergeStep, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS,
+    Role, Urgency, awaits_replica, has_reader,
 };
 use crate::replicas::ReplicaSet;
 use crate::snapshots::seals::{self, SealPurpose, TrustedSeals};
@@ -119,6 +119,14 @@ fn urgency(input: &OwnerInput<'_>, bytes: u64) -> Urgency {
     }
 }
 
+/// Nothing is merged while a layer has no checksums, and the guest matters more than a repair.
+fn needs_merges(files: &[DiskFiles]) -> bool {
+    files.iter().any(|disk| {
+        let is_urgent = |active: &LayerFile| space::is_seal_urgent(active.used_bytes, disk.headroom_bytes);
+        disk.tree.chain(ACTIVE).len() >= seals::LONG_CHAIN_LAYERS || disk.layers.get(ACTIVE).is_some_and(is_urgent)
+    })
+}
+
 impl Owner {
     /// Whether the next round needs [`OwnerInput::link_bytes_per_s`].
     pub fn needs_link_speed(&self) -> bool {
@@ -219,6 +227,9 @@ impl Owner {
     fn next_check(&mut self, input: &OwnerInput<'_>, files: &[DiskFiles], trusted: &TrustedSeals) -> Option<Action> {
         let sealed = || files.iter().flat_map(DiskFiles::sealed);
         if let Some((name, layer)) = sealed().find(|(_, layer)| layer.table.is_none()) {
+            if self.unrepaired.as_ref() == Some(&name) && needs_merges(files) {
+                return Some(Action::Record(name, Urgency::Urgent));
+            }
             return Some(Action::Record(name, urgency(input, layer.cluster_bytes)));
         }
         let peers = Vec::from_iter(input.peers().into_iter().filter(|_| self.reading.is_empty()));
@@ -281,6 +292,22 @@ impl Owner {
             Action::Compare(layer, ..) => return self.record_comparison(input, layer, outcome),
             Action::Merge(merge) => self.record_merge(merge, &outcome),
             Action::Seal(_) => self.round.has_sealed = true,
+            Action::Record(layer, urgency)
+                if awaits_replica(&outcome, *urgency) && matches!(outcome, Outcome::Repaired { clusters: 0, .. }) =>
+            {
+                let text = format!(
+                    "disk {} is damaged, and its repair waits for a host that does not answer",
+                    layer.disk
+                );
+                self.fail_upkeep(
+                    action,
+                    Failure {
+                        text,
+                        is_in_files: true,
+                    },
+                );
+                (self.unrepaired, self.round.is_upkeep_over) = (Some(layer.clone()), true);
+            }
             Action::Record(layer, _) => {
                 if let Outcome::Repaired { clusters, .. } = outcome {
                     self.scrub.add_repaired(layer, clusters);

@@ -531,7 +531,8 @@ impl<'a> Round<'a> {
         };
         let repaired = Box::pin(self.repair(&below, &found.damaged, &[], false)).await;
         // Also after a failure, because a drive that fails every write must not keep the layer without checksums.
-        if !matches!(repaired, Ok(Outcome::Interrupted)) {
+        let waits = |it: &Outcome| *it == Outcome::Interrupted || disks::awaits_replica(it, urgency);
+        if !repaired.as_ref().is_ok_and(waits) {
             self.sealed(&layer.disk).await?.mark_lost(&found).await?;
         }
         repaired
