@@ -157,7 +157,7 @@ pub fn note_damage(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transac
     })
 }
 
-/// Records that a resync has repaired so many bytes of a disk on the host that sends it. A scrub has to follow.
+/// Records that a resync, backup or export has repaired so many bytes of a disk that it reads. A scrub has to follow.
 pub fn record_repair(
     view: &ClusterView,
     vm: VmId,

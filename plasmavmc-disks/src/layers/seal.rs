@@ -229,8 +229,8 @@ impl DiskManager {
             async move {
                 let SealedDisk { disk, seal, .. } = sealed_disk;
                 let driver = self.driver(disk)?;
-                let verifier = Verifier::new(self, sealed.vm, &sealed.paths, disk, &seal.layers).await?;
-                verifier.check_unrecorded().await?;
+                let mut verifier = Verifier::new(self, sealed.vm, &sealed.paths, disk, &seal.layers).await?;
+                Box::pin(verifier.repair_unrecorded()).await?;
                 if let Some(base) = base
                     && let Some(base) = driver.find_seal(&seal.volume, trusted, base).await?
                     && let Some(reader) = driver.open_changes(disk, resources, [&base, seal]).await?

@@ -112,20 +112,8 @@ impl Verifier {
         })
     }
 
-    /// Fails if a layer without checksums reads a part of a cluster from damaged data. [`Self::mend`] cannot see that.
-    pub async fn check_unrecorded(&self) -> Result<(), DisksError> {
-        if self.layers.len() < 2 {
-            return Ok(());
-        }
-        let sealed = SealedLayers::new(&self.disks, self.vm, &self.paths, &self.disk).await?;
-        let Some(found) = Box::pin(sealed.find_inherited_damage(&self.layers)).await? else {
-            return Ok(());
-        };
-        self.disks.request_scrub(self.vm).await?;
-        Err(self.damage_error(found.damaged.into_keys().next().unwrap_or_default()))
-    }
-
-    /// Repairs such damage instead, or else marks its clusters as lost. The caller does not hold the VM's lock.
+    /// A layer without checksums may read a part of a cluster from damaged data, which [`Self::mend`] cannot see. This
+    /// repairs such damage, or else marks its clusters as lost. The caller does not hold the VM's lock.
     pub async fn repair_unrecorded(&mut self) -> Result<(), DisksError> {
         if self.layers.len() < 2 {
             return Ok(());
@@ -136,7 +124,11 @@ impl Verifier {
             disks.request_scrub(vm).await?;
             let fetched = disks.fetch_clusters(vm, name, &found.damaged).await;
             if !fetched.has_asked_all && fetched.clusters.len() < found.damaged.len() {
-                return Err(self.damage_error(found.damaged.into_keys().next().unwrap_or_default()));
+                let host = disks.with_view(|view| view.host_name(disks.host));
+                return Err(DisksError::Damaged(format!(
+                    "disk {name} is damaged on host {host}, and a host that may have that data does not answer. Try \
+                     again when all hosts with a replica are online"
+                )));
             }
             let _lock = disks.context.vm_locks.lock(vm).await;
             let plans = Box::pin(sealed.plan_repair(&found.below, &found.damaged, fetched.clusters)).await?;
