@@ -254,9 +254,7 @@ impl Lane<'_> {
 
     fn delete(&mut self, vm: &Vm) -> Step {
         (self.subject.power_on, self.subject.is_wanted) = (None, false);
-        let outcome = self.act(&format!("vm delete {} --force", vm.name));
-        self.note_deletion(vm);
-        outcome
+        self.act(&format!("vm delete {} --force", vm.name))
     }
 
     fn set_power(&mut self, command: &str, is_on: bool) -> Step {

@@ -14,20 +14,6 @@ use super::world::Outcome;
 use crate::lab::ceph::CEPH_POOL;
 use crate::lab::cluster::{SHARED_POOL, describe_vm};
 
-/// Findings that are listed in docs/KNOWN-ISSUES.md: their category, a part of their text, and a part of their line
-/// there. Wrong data and double runs are never among them.
-const KNOWN_ISSUES: &[(Category, &str, &str)] = &[(
-    Category::Leftover,
-    "a stranded replica",
-    "A host that is offline while a VM is deleted keeps its replica",
-)];
-
-pub fn known_issue(category: Category, text: &str) -> Option<&'static str> {
-    let mut issues = KNOWN_ISSUES.iter();
-    let found = issues.find(|(known, sign, _)| *known == category && text.contains(sign));
-    found.map(|(_, _, line)| *line)
-}
-
 /// Whether the product is to blame for the outcome of a command.
 pub fn blame(action: Action, outcome: &Outcome, was_calm: bool) -> Option<Category> {
     match outcome {
@@ -303,15 +289,5 @@ mod tests {
             assert_eq!(is_overtaken(&failed, &on("h3", "h3"), || on(first, second)), is_excused);
         }
         assert_eq!(blame(Action::Migrate, &failed, true), Some(Category::Failed));
-    }
-
-    #[test]
-    fn only_what_is_listed_as_a_known_issue_is_let_through() {
-        let list = include_str!("../../../docs/KNOWN-ISSUES.md");
-        for (category, _, line) in KNOWN_ISSUES {
-            assert!(list.contains(line), "no longer a known issue: {line}");
-            let never = [Category::LostWrite, Category::DoubleRun, Category::WrongPoint];
-            assert!(!never.contains(category), "{line}");
-        }
     }
 }

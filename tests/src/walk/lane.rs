@@ -452,13 +452,6 @@ impl<'a> Lane<'a> {
         self.delete_others()
     }
 
-    /// Called after a deletion.
-    pub fn note_deletion(&self, vm: &Vm) {
-        if self.walk.weather.calm() != Some(self.recovered) {
-            self.walk.deleted_in_storms.lock().push(vm.id.clone());
-        }
-    }
-
     fn delete_others(&mut self) -> Result<(), Violation> {
         let world = self.walk.world;
         for name in std::mem::take(&mut self.others)
@@ -471,11 +464,7 @@ impl<'a> Lane<'a> {
                 };
                 match vm.deleting {
                     true => Err(format!("{name} is still being deleted: {}", vm.reason)),
-                    false => {
-                        let outcome = world.command(&name, &format!("vm delete {name} --force"));
-                        self.note_deletion(&vm);
-                        Err(outcome.to_string())
-                    }
+                    false => Err(world.command(&name, &format!("vm delete {name} --force")).to_string()),
                 }
             });
             deleted.map_err(|text| (Category::Stuck, text))?;

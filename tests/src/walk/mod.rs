@@ -83,8 +83,6 @@ struct Walk<'a> {
     consoles: Consoles,
     coverage: Coverage,
     record: &'a Record,
-    /// The IDs of the VMs that were deleted while a host may have been offline.
-    deleted_in_storms: Mutex<Vec<String>>,
     /// By ID, the VMs that a fault of disks has aimed at.
     phases: Mutex<HashMap<String, Phase>>,
 }
@@ -104,7 +102,6 @@ pub fn run(options: &Options) -> Result<Report> {
             consoles: Consoles::new(world.runtime_directories()),
             coverage: Coverage::load(options.coverage.clone())?,
             record: &record,
-            deleted_in_storms: Mutex::default(),
             phases: Mutex::default(),
             world: &world,
             options,
@@ -182,7 +179,6 @@ impl Walk<'_> {
         {
             self.report(Category::Crash, "", &format!("{error:#}"));
         }
-        self.world.delete_stranded_replicas(&self.deleted_in_storms.lock());
         if let Err(left) = self.weather.wait(|| self.world.check_empty()) {
             self.report(Category::Leftover, "", &format!("after all VMs were deleted: {left}"));
         }

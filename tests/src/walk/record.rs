@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::coverage::Pairs;
-use super::judge::known_issue;
 
 /// How many lines of a VM's history are printed with a finding.
 const LAST_STEPS: usize = 24;
@@ -57,8 +56,6 @@ pub struct Report {
     pub lost_writes: u64,
     pub double_runs: u64,
     pub wrong_points: u64,
-    /// Findings that docs/KNOWN-ISSUES.md lists, and how often each was met.
-    pub known_issues: BTreeMap<&'static str, u64>,
     /// Late answers while the machine was overloaded.
     pub overloaded: Vec<String>,
     pub pairs_met: usize,
@@ -103,10 +100,6 @@ impl Record {
     }
 
     pub fn report(&self, category: Category, vm: &str, text: &str) {
-        if let Some(issue) = known_issue(category, text) {
-            self.note(vm, "", &format!("known issue: {text}"));
-            return self.count(|report| *report.known_issues.entry(issue).or_default() += 1);
-        }
         let finding = format!("{category:?}: {vm} {text}");
         self.note(vm, "", &format!("FINDING {finding}"));
         let history = self.history.lock();

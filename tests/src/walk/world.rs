@@ -358,21 +358,6 @@ impl<'a> World<'a> {
         }
     }
 
-    /// A host that is offline while a VM is deleted keeps its replica, for the user to delete.
-    pub fn delete_stranded_replicas(&self, vm_ids: &[String]) {
-        let Outcome::Done(listed) = self.query("volume list") else {
-            return;
-        };
-        for volume in listed["volumes"].as_array().into_iter().flatten() {
-            let [pool, name] = ["pool", "name"].map(|field| volume[field].as_str().unwrap_or_default());
-            if vm_ids.iter().any(|id| name.contains(id.as_str())) {
-                self.record
-                    .report(Category::Leftover, "", &format!("a stranded replica: {name}"));
-                self.command("", &format!("volume delete {pool}/{name}"));
-            }
-        }
-    }
-
     /// The files of a replica that was given up stay, for the user to delete.
     pub fn remove_aside_files(&self, vm_id: &str) -> Result<()> {
         for host in 0..self.hosts {
