@@ -165,7 +165,18 @@ impl<'a> VmRestore<'a> {
 }
 
 /// Refuses a backup whose disks the VM no longer has, or has smaller.
-pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result<(), ApiError> {
+pub fn check_disks_fit(view: &ClusterView, vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result<(), ApiError> {
+    let vm = &vm_disks.record.value.spec().name;
+    // A restore takes the place of an unfinished one. A disk that only that one has would lose what it has not copied yet,
+    // and a disk that only this one has is not in `undo`.
+    let unfinished = snapshots::restore_points(view, vm_disks.record.value.id()).live_restore;
+    if unfinished.is_some_and(|it| !it.sizes.keys().eq(saved.sizes.keys())) {
+        let message = format!(
+            "VM {vm} still reads its disks from a backup that has other disks than this one: wait until they are copied, \
+             revert to the snapshot undo first, or restore the backup as a new VM"
+        );
+        return Err(rejection(Reason::VmRestoring, message).into());
+    }
     let disks = vm_disks.disks();
     let fits = |name: &str, size_bytes: u64| {
         disks
@@ -175,7 +186,7 @@ pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result
     match saved.sizes.iter().find(|(name, size_bytes)| !fits(name, **size_bytes)) {
         None => Ok(()),
         Some((name, size_bytes)) => {
-            let (vm, size) = (&vm_disks.record.value.spec().name, format_mib(*size_bytes));
+            let size = format_mib(*size_bytes);
             let message = format!(
                 "the backup contains disk {name} ({size}), which VM {vm} no longer has: restore the backup as a new VM"
             );
@@ -211,7 +222,7 @@ pub async fn begin_restore(
             Some(old) => {
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
-                    check_disks_fit(&VmDisks::for_vm(view, old_id)?, &saved)?;
+                    check_disks_fit(view, &VmDisks::for_vm(view, old_id)?, &saved)?;
                     let is_live = request.live;
                     let work = DiskTask::Restore {
                         target,

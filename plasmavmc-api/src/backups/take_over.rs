@@ -339,8 +339,8 @@ impl TakeOver {
             if draft.open_session_epoch(disks.host).is_none() {
                 return refuse("the host with its old disks is offline");
             }
-            if check_disks_fit(&disks, saved).is_err() {
-                return refuse("it has more or larger disks now than it had here: delete the old VM first");
+            if check_disks_fit(draft, &disks, saved).is_err() {
+                return refuse("it has other or larger disks now than it had here: delete the old VM first");
             }
             if let Some(why) =
                 snapshots::space::check_restore(draft, disks.host, record.spec(), saved.backup.data_bytes)

@@ -95,7 +95,7 @@ pub async fn restore_in_place(
     let (source, saved) = open_backup(operation, source, operation.backup_cache()).await?;
     let spec = operation.with_view(|view| {
         let vm_disks = VmDisks::for_vm(view, vm)?;
-        check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
+        check_disks_fit(view, &vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
     let live = stage_backup(operation, (source, &saved), (vm, &spec), false).await?;
     let note = live.as_ref().map(|_| COPY_NOTE.to_owned());

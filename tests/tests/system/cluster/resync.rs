@@ -315,6 +315,25 @@ mod slow {
     }
 
     #[test]
+    fn a_live_restore_is_not_replaced_by_a_backup_of_other_disks() {
+        with_a_witness(async |cluster, client| {
+            let mut request = with_disk("db", "default")?;
+            request.disks[0].size_mb = 62;
+            let host = cluster.host_index(&client.create_running(request).await?.host)?;
+            let steps = r#"plasmavmc backup target add nas $LAB/nas
+                soon guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=58 count=2 conv=fsync'; put db one; plasmavmc backup create db
+                old=$(ls nas/snapshots); pack=$(ls -S nas/data/*/* | head -1); cp $pack pack
+                plasmavmc vm stop db --force; plasmavmc vm update db --disk pool=default,size=8M; plasmavmc vm start db
+                put db two; plasmavmc backup create db; printf damage | dd of=$pack bs=1M seek=1 conv=notrunc
+                plasmavmc backup restore db --live; has db two
+                refuses 'other disks than this one' plasmavmc backup restore db --backup $old --live; has db two
+                cat pack >$pack; is_copied() { ! plasmavmc vm get db | grep '^restore '; }; soon is_copied
+                plasmavmc backup restore db --backup $old --live --discard-undo; has db one"#;
+            script(cluster, host, steps).await
+        });
+    }
+
+    #[test]
     fn a_failed_read_is_answered_by_the_replica_and_reported() {
         with_a_witness(async |cluster, client| {
             let request = CreateVmRequest {
