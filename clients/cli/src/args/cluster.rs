@@ -342,7 +342,7 @@ pub enum ClusterCommand {
     /// You can take an upgrade back with --back. If the new version has a higher feature level, its
     /// new features are refused until you run --finish, which ends the way back.
     #[command(
-        after_help = "Examples:\n  plasmavmc cluster upgrade\n  plasmavmc cluster upgrade --to 0.2.0 --host h3\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --drain --yes\n  plasmavmc cluster upgrade --back\n  plasmavmc cluster upgrade --finish"
+        after_help = "Examples:\n  plasmavmc cluster upgrade\n  plasmavmc cluster upgrade --to 0.10.0 --host h3\n  plasmavmc cluster upgrade plasmavmc_0.10.0_amd64.deb --drain --yes\n  plasmavmc cluster upgrade --back\n  plasmavmc cluster upgrade --finish"
     )]
     Upgrade(UpgradeArgs),
     /// Test the cluster on this hardware: disks, links, replicas, migration, a crash, a backup
