@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, WriteLoad};
+use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, TrustedSeals, WriteLoad};
 use plasmavmc_core::snapshots::space::{self, Pins, PoolSpaces};
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_kvm::argv::VolumeLayer;
@@ -224,12 +224,9 @@ impl DiskManager {
         let (mut runs, mut bytes) = (Vec::new(), 0);
         for disk in Vec::from_iter(layered_disks(&spec).into_iter().filter(|disk| paths.has_layers(disk))) {
             let layers = paths.layers(disk).await?;
-            let seal_of = |layer: &VolumeLayer| trusted.tags.get(layer_tag(layer));
-            // Nothing is merged into a snapshot.
-            let between_snapshots =
-                layers.chunk_by(|_, lower| seal_of(lower).is_none_or(|it| !trusted.snapshots.contains(it)));
-            let pinned = between_snapshots.filter(|run| run.iter().filter_map(seal_of).any(|it| seals.contains(it)));
-            runs.extend(pinned.map(|run| (disk, run.to_vec())));
+            let branch_points = paths.tree(disk).await?.branch_points();
+            let pinned = pinned_runs(&layers, &trusted, &branch_points, seals);
+            runs.extend(pinned.into_iter().map(|run| (disk, run)));
         }
         for (_, run) in &runs {
             for layer in run {
@@ -262,5 +259,51 @@ impl DiskManager {
             self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await?;
         }
         Ok(())
+    }
+}
+
+/// The parts of a chain, top first, that could each be merged into one layer if `seals` did not prevent it.
+fn pinned_runs(
+    layers: &[VolumeLayer],
+    trusted: &TrustedSeals,
+    branch_points: &BTreeSet<String>,
+    seals: &BTreeSet<OperationId>,
+) -> Vec<Vec<VolumeLayer>> {
+    let seal_of = |layer: &VolumeLayer| trusted.tags.get(layer_tag(layer));
+    // Nothing is merged into a snapshot, or into a layer that backs another branch.
+    let is_kept = |layer: &VolumeLayer| {
+        branch_points.contains(layer_tag(layer)) || seal_of(layer).is_some_and(|it| trusted.snapshots.contains(it))
+    };
+    let runs = layers.chunk_by(|_, lower| !is_kept(lower));
+    let pinned = runs.filter(|run| run.iter().filter_map(seal_of).any(|it| seals.contains(it)));
+    pinned.map(<[VolumeLayer]>::to_vec).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use plasmavmc_core::snapshots::tag;
+    use plasmavmc_types::FileKind;
+
+    use super::*;
+
+    #[test]
+    fn a_backup_does_not_hold_the_space_of_a_layer_that_backs_another_branch() {
+        let seals = [new_seal_id(), new_seal_id()];
+        let [backup, deleted_snapshot] = seals;
+        let volume = Path::new("/pool/root");
+        let sealed = seals.map(|seal| FileKind::Layer.path(volume, tag(seal)));
+        let paths = [volume.to_owned()].into_iter().chain(sealed);
+        let layers = Vec::from_iter(paths.map(|path| VolumeLayer { path, inode: 0 }));
+        let trusted = TrustedSeals {
+            tags: [(tag(backup), backup)].into(),
+            snapshots: Vec::new(),
+            backups: vec![backup],
+            checkpoints: Vec::new(),
+        };
+        let runs = |branch_points| pinned_runs(&layers, &trusted, &branch_points, &[backup].into());
+        assert_eq!(runs(BTreeSet::new()), [&layers[..]]);
+        assert_eq!(runs([tag(deleted_snapshot)].into()), [&layers[..2]]);
     }
 }
