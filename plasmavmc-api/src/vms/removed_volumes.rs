@@ -6,19 +6,21 @@ use plasmavmc_core::replicas::record::detached_volumes;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{ListVolumesRequest, ListVolumesResponse, UpdateVmRequest};
-use plasmavmc_types::{Role, VmId, Volume};
+use plasmavmc_types::{VmId, Volume};
 use tonic::{Request, Status};
 
-use super::update::{check_request_size, next_spec};
+use super::update::{check_request_size, parse_update};
 use crate::{Api, ApiError, Backend};
 
 /// Refuses an update that gives a VM such a volume again on another host.
-pub async fn check_update(api: &Api, backend: &Backend, request: &UpdateVmRequest, role: Role) -> Result<(), Status> {
+pub async fn check_update(api: &Api, backend: &Backend, request: &UpdateVmRequest) -> Result<(), Status> {
     check_request_size(request)?;
     let readded = backend.read_view(|view| {
-        // The update itself says why it is refused.
-        let (stored, spec) = next_spec(backend, view, role, request).ok()?;
-        ReaddedVolumes::find(view, stored.value.id(), &spec.own_volumes())
+        // The update itself says what is wrong with the request. Whether it is admitted may change until then.
+        let visible = backend.scope.redacted_view(view);
+        let vm = backend.find_vm(&visible, &request.id).ok()?;
+        let spec = parse_update(&visible, view.vm_record(vm)?.spec(), request).ok()?;
+        ReaddedVolumes::find(view, vm, &spec.own_volumes())
     });
     let Some(readded) = readded else {
         return Ok(());

@@ -121,7 +121,7 @@ impl VmService for Api {
     async fn update_vm(&self, request: Request<UpdateVmRequest>) -> RpcResult<Vm> {
         let caller = Caller::from_request(&request);
         let backend = self.backend(&request)?;
-        super::removed_volumes::check_update(self, &backend, request.get_ref(), caller.role).await?;
+        super::removed_volumes::check_update(self, &backend, request.get_ref()).await?;
         to_rpc_result(update::update(&backend, request.into_inner(), caller).await)
     }
 

@@ -204,7 +204,7 @@ fn changes_nics(request: &api::UpdateVmRequest) -> bool {
 }
 
 /// The current record, and the new specification.
-pub(super) fn next_spec(
+fn next_spec(
     backend: &Backend,
     view: &ClusterView,
     role: Role,

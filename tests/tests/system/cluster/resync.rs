@@ -125,7 +125,7 @@ mod slow {
             let steps = "create --disk pool=default,size=8M,name=a --disk pool=default,size=8M,name=b
                 plasmavmc vm stop db --force; says 'does not move with the VM' plasmavmc vm update db --remove b
                 plasmavmc vm migrate db h2 --cold
-                soon refuses 'is on host h1: migrate' plasmavmc vm update db --disk pool=default,size=8M,name=b,volume=db-b";
+                refuses 'is on host h1: migrate' plasmavmc vm update db --disk pool=default,size=8M,name=b,volume=db-b";
             script(cluster, 0, steps).await
         });
     }
