@@ -65,7 +65,7 @@ fn a_replica_whose_disks_cannot_be_created_keeps_its_firmware_state_until_it_is_
 /// `damage N MIB` changes a byte of the sealed data at this offset on the host hN.
 const DAMAGE: &str = r#"
 damage() {
-    read -r _ _ offset file < <(qemu-img map -U --start-offset $2M --max-length 512 $(volumes $1) | tail -1); [[ $file == *layer-* ]]
+    read -r _ _ offset file < <(soon qemu-img map -U --start-offset $2M --max-length 512 $(volumes $1) | tail -1); [[ $file == *layer-* ]]
     printf x | dd of=$file bs=1 seek=$((offset + 9)) conv=notrunc,fsync
 }
 scrub() { plasmavmc vm scrub db; }
