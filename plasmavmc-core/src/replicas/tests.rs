@@ -282,6 +282,8 @@ fn a_host_whose_disk_fails_leaves_the_choice_of_the_next_host_to_the_leader() {
     let given_up = with(cluster, |record| *record = copies);
     assert!(leader::has_lost_primary(&known(&given_up)));
     assert_eq!(owner_step(&given_up, Some(&failed)), None);
+    let stopped = given_up.with_power_off(1);
+    assert_eq!(owner_step(&stopped, Some(&failed)), Some(PrimaryAction::Kill));
 }
 
 #[test]

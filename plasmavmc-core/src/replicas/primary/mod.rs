@@ -209,7 +209,10 @@ fn give_up_failed_disk(input: &PrimaryInput<'_>, successor: HostId) -> Option<Pr
     let replica_set = input.set;
     let mut next = replica_set.next_record()?;
     let local = next.replicas.get_mut(&input.host);
-    let local = local.filter(|local| local.state == ReplicaState::InSync)?;
+    let Some(local) = local.filter(|local| local.state == ReplicaState::InSync) else {
+        // Nobody else ends a QEMU whose replicas are not live, and the leader may find no host for it.
+        return (!replica_set.is_desired_on()).then_some(PrimaryAction::Kill);
+    };
     *local = mark_out_of_sync(local, input.now_ms);
     next.live = false;
     next.moving = None;
