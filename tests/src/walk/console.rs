@@ -23,8 +23,8 @@ pub struct Consoles(Mutex<State>);
 struct State {
     /// For each host, the directory that has one directory for each VM.
     directories: Vec<PathBuf>,
-    /// By inode.
-    logs: HashMap<u64, Log>,
+    /// By device and inode: each host may have a file system of its own.
+    logs: HashMap<(u64, u64), Log>,
     pass: u64,
     /// By the ID of their VM.
     unread: HashMap<String, Vec<Line>>,
@@ -93,12 +93,14 @@ impl State {
             };
             let name = entry.file_name().to_string_lossy().into_owned();
             if let Ok(metadata) = file.metadata() {
-                self.logs.entry(metadata.ino()).or_insert_with(|| Log {
-                    vm_id: name.trim_end_matches(".removed").to_owned(),
-                    file,
-                    partial_line: Vec::new(),
-                    last_output: Instant::now(),
-                });
+                self.logs
+                    .entry((metadata.dev(), metadata.ino()))
+                    .or_insert_with(|| Log {
+                        vm_id: name.trim_end_matches(".removed").to_owned(),
+                        file,
+                        partial_line: Vec::new(),
+                        last_output: Instant::now(),
+                    });
             }
         }
     }
