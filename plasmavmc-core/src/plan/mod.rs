@@ -46,6 +46,7 @@ use crate::placement::{ClusterLoad, Scheduler};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::values::WAIT_DECISION_KIND;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
+use crate::vms::visible::is_fenced;
 
 pub use cold_migration::{ColdMigration, migrate_cold};
 pub use kept_disks::kept_disks_obstacle;
@@ -189,11 +190,15 @@ impl<'a> ControlPlanner<'a> {
         .collect()
     }
 
-    /// Whether a host is executing a command for this VM.
+    /// Whether a host is executing a command for this VM. One that was fenced may never finish it.
     fn has_running_command(&self, vm: VmId) -> bool {
         let mut open = self.open_operations.get(&vm).into_iter().flatten();
         open.any(|operation| {
-            operation.value.lifecycle_kind_matches(OperationKind::is_host_command) && operation.value.runner.is_some()
+            let has_runner = operation
+                .value
+                .runner
+                .is_some_and(|(host, _)| !is_fenced(self.view, host));
+            operation.value.lifecycle_kind_matches(OperationKind::is_host_command) && has_runner
         })
     }
 }

@@ -250,7 +250,7 @@ fn what_failed_stays_until_somebody_starts_it() {
 }
 
 #[test]
-fn a_restart_under_way_is_left_to_its_host() {
+fn a_restart_under_way_is_left_to_its_host_until_that_is_fenced() {
     let kind = OperationKind::Restart { force: false };
     let cluster = stopped()
         .with_host_mode(1, HostMode::Draining)
@@ -259,6 +259,8 @@ fn a_restart_under_way_is_left_to_its_host() {
             operation.runner = Some((host_id(1), plasmavmc_types::Epoch::FIRST));
         });
     check(&cluster, &[]);
+    let active = cluster.with_host_mode(1, HostMode::Active);
+    check(&failover::fenced(active, 1), &[ControlActionKind::Relocate]);
 }
 
 #[test]
