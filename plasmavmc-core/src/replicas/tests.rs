@@ -275,10 +275,8 @@ fn a_host_whose_disk_fails_leaves_the_choice_of_the_next_host_to_the_leader() {
         ..qemu(GuestRunState::Paused, &[(2, replica(true, true))])
     };
     let (copies, owner) = commit_of(&cluster, owner_step(&cluster, Some(&failed)));
-    assert_eq!(
-        (state(&copies, 1), owner, copies.live),
-        (ReplicaState::OutOfSync, host_id(1), false)
-    );
+    assert_eq!(state(&copies, 1), ReplicaState::OutOfSync);
+    assert_eq!((owner, copies.live), (host_id(1), false));
     let given_up = with(cluster, |record| *record = copies);
     assert!(leader::has_lost_primary(&known(&given_up)));
     assert_eq!(owner_step(&given_up, Some(&failed)), None);
