@@ -303,12 +303,11 @@ fn previous_volume_owner(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
 /// Paths that are too long for a heartbeat are not reported.
 fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
     let directory = &pool.directory;
-    let found = rustix::fs::statvfs(directory).ok()?;
-    let mb = |blocks: u64| blocks.saturating_mul(found.f_frsize) >> 20;
+    let space = storage::filesystem_space(directory).ok()?;
     (directory.as_os_str().len() <= 255).then(|| PoolInfo {
         directory: directory.clone(),
-        free_mb: mb(found.f_bavail),
-        size_mb: mb(found.f_blocks),
+        free_mb: space.free_bytes >> 20,
+        size_mb: space.total_bytes >> 20,
         is_declared_shared: pool.is_shared,
         health: None,
         nfs_client: directory

@@ -235,13 +235,7 @@ impl StorageMonitor {
 
     fn probe(&self, directory: &Path) -> StorageProbe {
         // The kernel asks the server for this every time; it may answer other calls from its cache.
-        self.probe_with(directory, |directory| {
-            let found = rustix::fs::statvfs(directory)?;
-            Ok(FilesystemSpace {
-                total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-                free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
-            })
-        })
+        self.probe_with(directory, filesystem_space)
     }
 
     fn probe_with(
@@ -300,6 +294,19 @@ fn parent_location(file: &Path) -> Option<(PathBuf, String)> {
     Some((directory.to_owned(), format!("the storage of {}", directory.display())))
 }
 
+pub(crate) fn filesystem_space(path: &Path) -> Result<FilesystemSpace, Errno> {
+    rustix::fs::statvfs(path).map(|found| usable_space(&found))
+}
+
+/// Blocks that the file system reserves are neither used nor free, as in the percentage of `df`.
+fn usable_space(found: &rustix::fs::StatVfs) -> FilesystemSpace {
+    let used = found.f_blocks.saturating_sub(found.f_bfree);
+    FilesystemSpace {
+        total_bytes: used.saturating_add(found.f_bavail).saturating_mul(found.f_frsize),
+        free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
@@ -347,5 +354,13 @@ mod tests {
             tokio::task::yield_now().await;
         }
         storage.check_responsive(&nas).await.unwrap();
+    }
+
+    #[test]
+    fn reserved_blocks_do_not_make_a_pool_look_full() {
+        let mut found = rustix::fs::statvfs("/").unwrap();
+        (found.f_frsize, found.f_blocks, found.f_bfree, found.f_bavail) = (4096, 250, 220, 30);
+        let space = usable_space(&found);
+        assert_eq!((space.total_bytes, space.free_bytes), (60 * 4096, 30 * 4096));
     }
 }

@@ -25,14 +25,7 @@ impl HostSampler {
     /// Returns the usage since the last call. May hang with a local disk.
     pub fn sample(&mut self) -> (Telemetry, UsageSample) {
         let sys = Path::new("/sys");
-        let mut report = self.collector.collect_report();
-        // As for pools, space that is reserved for root is not free.
-        for file_system in &mut report.file_systems {
-            if let Ok(space) = rustix::fs::statvfs(file_system.path.as_str()) {
-                let free_kb = space.f_bavail.saturating_mul(space.f_frsize) / 1024;
-                file_system.used_kb = file_system.size_kb.saturating_sub(free_kb);
-            }
-        }
+        let report = self.collector.collect_report();
         let bytes = disk_bytes(sys);
         let previous = self.previous.replace((Instant::now(), report.clone(), bytes));
         let rate = |index: usize| {

@@ -74,9 +74,11 @@ fn file_systems(mounts: &str) -> Vec<FileSystem> {
     let sizes = mounts.filter_map(|path| {
         let sizes = rustix::fs::statvfs(path.as_str()).ok()?;
         let kb = |blocks: u64| blocks.saturating_mul(sizes.f_frsize) / 1024;
+        let used = sizes.f_blocks.saturating_sub(sizes.f_bfree);
         Some(FileSystem {
-            size_kb: kb(sizes.f_blocks),
-            used_kb: kb(sizes.f_blocks.saturating_sub(sizes.f_bfree)),
+            // Without the reserved blocks, so that the percentage is the one of `df`.
+            size_kb: kb(used.saturating_add(sizes.f_bavail)),
+            used_kb: kb(used),
             path,
         })
     });

@@ -605,11 +605,7 @@ impl<'a> Round<'a> {
 }
 
 fn pool_space(file: &Path) -> std::io::Result<FilesystemSpace> {
-    let found = rustix::fs::statvfs(file)?;
-    Ok(FilesystemSpace {
-        total_bytes: found.f_blocks * found.f_frsize,
-        free_bytes: found.f_bavail * found.f_frsize,
-    })
+    Ok(crate::pools::storage::filesystem_space(file)?)
 }
 
 fn inspect_layers(
