@@ -84,15 +84,21 @@ fn create_tree(root: &Path, host_memory_mb: u64) -> io::Result<()> {
     }
     for (group, weight) in WEIGHTS {
         write(&root.join(group), "cpu.weight", &weight.to_string())?;
-        // Not every kernel has this file.
-        let _ = write(&root.join(group), "io.weight", &weight.to_string());
+        write_if_present(&root.join(group), "io.weight", &weight.to_string())?;
     }
     // The resource limits of a worker count neither its shared or read-only mappings nor its children.
     let limit_mb = (host_memory_mb / 2).max(MIN_BACKUPS_MEMORY_MB);
     let limit = (limit_mb << 20).to_string();
-    // A kernel without swap lacks this file.
-    let _ = write(&root.join(BACKUPS), "memory.swap.max", &limit);
+    write_if_present(&root.join(BACKUPS), "memory.swap.max", &limit)?;
     write(&root.join(BACKUPS), "memory.max", &limit)
+}
+
+/// For the files that a kernel lacks if it has no swap, or no weights for I/O.
+fn write_if_present(group: &Path, name: &str, value: &str) -> io::Result<()> {
+    match write(group, name, value) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 fn write(group: &Path, name: &str, value: &str) -> io::Result<()> {
@@ -101,7 +107,7 @@ fn write(group: &Path, name: &str, value: &str) -> io::Result<()> {
         .write(true)
         .open(&path)
         .and_then(|mut file| file.write_all(value.as_bytes()));
-    written.map_err(|error| io::Error::other(format!("cannot write {}: {error}", path.display())))
+    written.map_err(|error| io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display())))
 }
 
 /// The file with which a job or a service joins its cgroup.
