@@ -20,6 +20,8 @@ use crate::lab::hosts::HostDiskKind;
 use crate::lab::machine::{debian_disk, guest_dir};
 
 const NODE_ENV: &str = "PLASMAVMC_NODE";
+/// The page shows how full a pool is, so pools must not depend on the disk of this machine.
+const EMPTY_DISK: HostDiskKind = HostDiskKind::Limited { mib: 480 << 10 };
 /// One more waits outside of the cluster.
 const MEMBERS: usize = 3;
 const IMAGES: [&str; 2] = ["debian-12", "alpine"];
@@ -78,7 +80,7 @@ fn build_cluster() -> Result<NamespaceCluster> {
     let offers = IMAGES
         .map(|name| catalogue_entry(name, &format!("{name}.qcow2")))
         .concat();
-    let cluster = NamespaceCluster::build_with_images(MEMBERS + 1, &offers)?;
+    let cluster = NamespaceCluster::build_with_disks(MEMBERS + 1, EMPTY_DISK)?.with_images(&offers)?;
     // So that a host knows itself again after a power cut.
     cluster
         .lab()
@@ -106,8 +108,7 @@ fn run_on_cluster(cluster: &NamespaceCluster, script: &str) -> Result<()> {
 
 /// The same on hosts that look like those of a home: they have names, and large disks that are empty.
 pub fn run_on_named_hosts(script: &str) -> Result<()> {
-    let cluster =
-        NamespaceCluster::build_named(&["attic", "cellar", "office"], HostDiskKind::Limited { mib: 480 << 10 })?;
+    let cluster = NamespaceCluster::build_named(&["attic", "cellar", "office"], EMPTY_DISK)?;
     cluster.run(async || {
         cluster.form().await?;
         run_script(&cluster, script).await

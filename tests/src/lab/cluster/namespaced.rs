@@ -102,13 +102,16 @@ impl NamespaceCluster {
 
     /// Creates hosts that offer the images of this list, too.
     pub fn build_with_images(size: usize, list: &str) -> Result<Self> {
-        let mut cluster = Self::build(size)?;
-        let file = cluster.lab.directory().join("images.toml");
+        Self::build(size)?.with_images(list)
+    }
+
+    pub fn with_images(mut self, list: &str) -> Result<Self> {
+        let file = self.lab.directory().join("images.toml");
         std::fs::write(&file, list).context("writing the list of images")?;
-        for node in &mut cluster.nodes {
+        for node in &mut self.nodes {
             node.config = format!("[files]\nimages = {file:?}\n");
         }
-        Ok(cluster)
+        Ok(self)
     }
 
     /// Gives all servers an environment variable that names a file in the directory of the lab.
