@@ -137,17 +137,17 @@ impl NamespaceCluster {
     /// Lets the servers reboot and power off their hosts: see [`Self::obey_power_command`].
     pub fn with_power_command(mut self) -> Result<Self> {
         for (node, host) in self.nodes.iter_mut().zip(self.lab.hosts()) {
-            let script = host.disk().join("power");
+            let script = host.disk_from_outside().join("power");
             std::fs::write(&script, "#!/bin/sh\ntouch \"$0.$1\"\n")?;
             std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-            node.config += &format!("[server]\npower_command = {script:?}\n");
+            node.config += &format!("[server]\npower_command = {:?}\n", host.disk().join("power"));
         }
         Ok(self)
     }
 
     /// Waits until a server asks for `reboot` or `poweroff`, and cuts the power of its host, which has to be empty.
     pub async fn obey_power_command(&self, host: usize, verb: &str) -> Result<()> {
-        let request = self.lab[host].disk().join(format!("power.{verb}"));
+        let request = self.lab[host].disk_from_outside().join(format!("power.{verb}"));
         until(verb, 3 * FORMATION_TIMEOUT, async || std::fs::remove_file(&request)).await?;
         anyhow::ensure!(self.qemus(host).is_empty(), "host {host} goes down with running VMs");
         Ok(self.lab[host].power_cut()?)
