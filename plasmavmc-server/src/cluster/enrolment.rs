@@ -28,7 +28,7 @@ use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
-use plasmavmc_types::{Address, HostRecord};
+use plasmavmc_types::{Address, HostRecord, Software};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::{Mutex, watch};
 use tonic::{Code, Request, Status};
@@ -48,6 +48,8 @@ const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between checks of a cluster without a quorum.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between queries for this host's version while they fail.
+const VERSION_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Bootstraps or joins a cluster, and owns the running member afterwards.
 #[derive(Debug)]
@@ -140,8 +142,9 @@ impl Enrolment {
         let stop = place.backend.stop.clone();
         // Without a quorum nothing can be written yet, but this server is already useful.
         task::spawn(async move {
-            let refreshes = this.refresh_host_record(&place, &addresses, leadership);
-            stop.run_until_cancelled(refreshes).await;
+            let refresh = |software| this.refresh_host_record(&place, &addresses, &leadership, software);
+            stop.run_until_cancelled(refresh_until_version_is_known(own_software, refresh))
+                .await;
         });
         Ok(())
     }
@@ -389,7 +392,8 @@ impl Enrolment {
         &self,
         place: &Member,
         addresses: &AdvertisedAddresses,
-        leadership: watch::Receiver<bool>,
+        leadership: &watch::Receiver<bool>,
+        software: Option<Software>,
     ) {
         let mut written: Option<Address> = None;
         while written.as_ref() != Some(&addresses.cluster) {
@@ -399,7 +403,10 @@ impl Enrolment {
             if let Some(cluster) = known.filter(|known| written.as_ref() != Some(known)) {
                 let api = addresses.api.clone();
                 let found = AdvertisedAddresses { api, cluster };
-                match self.try_refresh_record(place, &found, &leadership).await {
+                match self
+                    .try_refresh_record(place, &found, leadership, software.clone())
+                    .await
+                {
                     Ok(RecordRefreshOutcome::Removed) => {
                         tracing::error!(
                             "this host was removed from its cluster: to rejoin, start the server \
@@ -425,11 +432,12 @@ impl Enrolment {
         place: &Member,
         addresses: &AdvertisedAddresses,
         leadership: &watch::Receiver<bool>,
+        software: Option<Software>,
     ) -> Result<RecordRefreshOutcome, ApiError> {
         let kv = &*place.backend.kv;
         let record = records::own_host_record(&self.starter.identity, addresses)?;
         place.backend.catch_up().await?;
-        let record = record.with_software(own_software().await.map_err(software_error)?);
+        let record = software.into_iter().fold(record, HostRecord::with_software);
         if place.backend.cache.cluster_config().is_none() {
             // The server was killed while it founded the cluster.
             records::write_initial_records(kv, leadership.clone(), &record).await?;
@@ -453,6 +461,24 @@ impl Enrolment {
         if let Some(running) = running {
             running.stop().await;
         }
+    }
+}
+
+/// The addresses and the name do not wait for the version. Without one, the record keeps the version that it has.
+async fn refresh_until_version_is_known<Query, Refresh>(
+    query: impl Fn() -> Query,
+    refresh: impl Fn(Option<Software>) -> Refresh,
+) where
+    Query: Future<Output = Result<Software, PackageError>>,
+    Refresh: Future<Output = ()>,
+{
+    loop {
+        match query().await.map_err(|error| error_chain(&error)) {
+            Ok(software) => return refresh(Some(software)).await,
+            Err(error) => tracing::warn!(%error, "the cluster may show an old version for this host: repair dpkg"),
+        }
+        refresh(None).await;
+        tokio::time::sleep(VERSION_RETRY_INTERVAL).await;
     }
 }
 
@@ -499,4 +525,25 @@ fn software_error(error: PackageError) -> ApiError {
 fn bootstrap_error(error: MemberError) -> ApiError {
     let reason = error_chain(&error);
     ClusterError::CannotCreate { reason }.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_host_record_is_refreshed_although_the_version_cannot_be_queried() {
+        let versions = RefCell::new(Vec::new());
+        let refresh = |software: Option<Software>| {
+            versions.borrow_mut().push(software);
+            ready(())
+        };
+        let refreshes = refresh_until_version_is_known(|| ready(Err(PackageError::NotPackaged)), refresh);
+        // It goes on, to ask again later.
+        assert!(tokio::time::timeout(Duration::ZERO, refreshes).await.is_err());
+        assert_eq!(versions.take(), [None]);
+    }
 }
