@@ -220,6 +220,27 @@ fn a_vm_whose_own_disk_has_failed_starts_only_on_a_host_that_may_run_it() {
 }
 
 #[test]
+fn a_vm_whose_own_disk_has_failed_returns_to_its_host_if_no_other_has_room() {
+    let mut cluster = with_replica(ReplicaState::InSync);
+    // The VM has 1024 MiB, so the first host has no room beside its paused guest.
+    for (host, memory_mb) in [(1, 1024), (2, 512), (3, 512)] {
+        cluster = cluster.with_host(host, |fields| {
+            fields.facts.pools = vec![PoolName::new("default").unwrap()];
+            fields.capacity.memory_mb = memory_mb;
+        });
+    }
+    let record = copies(&mut cluster);
+    record.live = false;
+    record.replicas.get_mut(&host_id(1)).unwrap().state = ReplicaState::OutOfSync;
+    let mut copying = after(&cluster, &plan_of(&cluster));
+    assert_eq!(outcome(&copying), (host_id(3), false, Some(host_id(1))));
+
+    // The disk works again, so its resync succeeds.
+    copies(&mut copying).replicas.get_mut(&host_id(1)).unwrap().state = ReplicaState::InSync;
+    assert_eq!(outcome(&copying), (host_id(1), true, None));
+}
+
+#[test]
 fn a_handover_goes_to_another_host_if_its_destination_keeps_failing() {
     let pools = vec![PoolName::new("default").unwrap()];
     let mut copying = fenced(with_replica(ReplicaState::InSync), 1).with_host_mode(3, HostMode::Draining);
