@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{DiskLocation, ImageDigest, PoolName, Reason, ShortName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, DiskLocation, ImageDigest, PoolName, Reason, ShortName, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 
 use crate::view::ClusterView;
@@ -49,7 +49,8 @@ impl ImageHealth {
             Self::Damaged { why } => Some(format!(
                 "{image} in pool {pool} is damaged and not repaired. Check the drives of that pool. Start a host that \
                  has the image, or pull or import the same file again. Otherwise, restore its VMs from backups that \
-                 are older than the damage{}",
+                 are older than the damage. To go on with the damaged data, back up each of its VMs, delete the image, \
+                 and restore each backup as a new VM{}",
                 why.as_ref()
                     .map(|why| format!(". The repair has failed: {why}"))
                     .unwrap_or_default()
@@ -73,7 +74,11 @@ fn image_file(location: &DiskLocation) -> Option<Volume> {
 
 /// The files of the images that the disks of a VM are clones of.
 pub fn files_of_vm(spec: &VmSpec) -> BTreeSet<Volume> {
-    let bases = spec.disks.iter().flat_map(|disk| &disk.backing);
+    files_of_disks(&spec.disks)
+}
+
+pub fn files_of_disks(disks: &[Disk]) -> BTreeSet<Volume> {
+    let bases = disks.iter().flat_map(|disk| &disk.backing);
     bases.filter_map(|base| image_file(&base.location)).collect()
 }
 

@@ -18,7 +18,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use plasmavmc_core::images::scrub::{
-    ImageHealth, ImageScrub, backed_up_clones, files_in_use, files_of_vm, is_due, max_file_bytes, pulled_at_ms,
+    ImageHealth, ImageScrub, backed_up_clones, files_in_use, files_of_disks, files_of_vm, is_due, max_file_bytes,
+    pulled_at_ms,
 };
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::snapshots::edit_restore_points;
@@ -29,7 +30,7 @@ use plasmavmc_kvm::images::layers::{drop_page_cache, rename_durably};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::StoreError;
 use plasmavmc_store::clock::{millis, wall_ms};
-use plasmavmc_types::{ImageDigest, PoolName, ShortName, VmSpec, Volume};
+use plasmavmc_types::{Disk, ImageDigest, PoolName, ShortName, VmSpec, Volume};
 use rustix::fs::OFlags;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
@@ -86,8 +87,8 @@ impl ImageManager {
 
     /// The same before whole disks are copied. A file that was just repaired is left out: it was verified then, and a clean
     /// scrub would end its warning.
-    pub async fn verify_images_of(&self, spec: &VmSpec) -> (Vec<String>, bool) {
-        let mut volumes = files_of_vm(spec);
+    pub async fn verify_images_of(&self, disks: &[Disk]) -> (Vec<String>, bool) {
+        let mut volumes = files_of_disks(disks);
         volumes.retain(|it| {
             let file = self.image_file(it.pool.clone(), it.volume.clone());
             let last = file.and_then(|file| self.last_scrub(&file));

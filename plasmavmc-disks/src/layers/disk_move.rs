@@ -269,7 +269,7 @@ impl<'a> DiskMover<'a> {
     /// Stages the content and the firmware state of a VM that cannot start. `on_size` gets the bytes to copy.
     pub async fn copy_content(&self, moved: &VmSpec, on_size: impl FnOnce(u64) + Send) -> Result<(), DisksError> {
         let (disks, vm, spec) = (self.disks, self.vm, self.disks.spec(self.vm)?);
-        disks.require_intact_images(&spec).await?;
+        disks.require_intact_images(&self.record.sources).await?;
         disks.context.fence_old_writers(vm, spec.own_pools()).await?;
         // A resync may seal the disks, which renames their files.
         let lock = disks.context.vm_locks.lock(vm).await;

@@ -203,8 +203,8 @@ impl DiskManager {
     }
 
     /// Comes before a copy of whole disks, which no later repair of their images would reach.
-    pub async fn require_intact_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
-        match self.context.images.verify_images_of(spec).await {
+    pub async fn require_intact_images(&self, disks: &[Disk]) -> Result<(), DisksError> {
+        match self.context.images.verify_images_of(disks).await {
             (findings, true) => Err(DisksError::Damaged(findings.join("; "))),
             (_, false) => Ok(()),
         }
@@ -218,7 +218,7 @@ impl DiskManager {
     ) -> Result<(), DisksError> {
         let (vm, disk) = (source.vm, &source.disk);
         let spec = self.created_spec(vm)?;
-        self.require_intact_images(&spec).await?;
+        self.require_intact_images(std::slice::from_ref(disk)).await?;
         let paths = self.vm_paths(vm, &spec).await?;
         if !paths.has_layers(disk) {
             return Ok(());

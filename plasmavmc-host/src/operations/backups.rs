@@ -107,7 +107,12 @@ async fn verify_images(operation: &DiskOperation, sealed: &SealedDisks, is_full:
     if !is_full {
         return Vec::new();
     }
-    let (mut notes, is_damaged) = operation.disks.context.images.verify_images_of(&sealed.spec).await;
+    let (mut notes, is_damaged) = operation
+        .disks
+        .context
+        .images
+        .verify_images_of(&sealed.spec.disks)
+        .await;
     notes.extend(is_damaged.then(|| "this backup may contain that damage".to_owned()));
     notes
 }

@@ -152,7 +152,7 @@ async fn send_disks(
     let disks = &operation.disks;
     let raw = operation.with_view(|view| RawDisks::for_vm(view, vm))?;
     let sealed = disks.seal(vm, operation.id, SealPurpose::Export).await?;
-    disks.require_intact_images(&sealed.spec).await?;
+    disks.require_intact_images(&sealed.spec.disks).await?;
     let mut readers = disks.open_sealed_disks(&sealed, |_, _| None).await?;
     let mut sizes = sealed.sizes();
     for disk in &raw.disks {

@@ -89,6 +89,29 @@ fn a_damaged_image_is_repaired_from_an_intact_file_or_reported() {
     });
 }
 
+/// The only file of an image is damaged.
+const LOST_STEPS: &str = r"
+echo base >base.raw; truncate -s 1M base.raw; plasmavmc image import base.raw; image=$(ls $POOL/image-*)
+plasmavmc vm create db --vcpus 1 --memory 64M --agent none --disk image=base,size=8M --disk size=8M
+plasmavmc backup target add nas $LAB/nas
+printf x | dd of=$image bs=1 seek=$(($(stat -c %s $image) - 100)) conv=notrunc,fsync
+
+plasmavmc vm snapshot create db one; plasmavmc image create data --vm db --disk disk1 --snapshot one
+refuses 'back up each of its VMs, delete the image, and restore' plasmavmc vm export db out
+plasmavmc backup create db; plasmavmc image delete base; plasmavmc backup restore db --as saved
+plasmavmc vm export saved rescued
+";
+
+#[test]
+fn the_data_on_an_image_that_cannot_be_repaired_gets_out_through_a_backup() {
+    let cluster = NamespaceCluster::build(1).unwrap();
+    let run = cluster.run(async || {
+        cluster.form().await?;
+        run_script(&cluster, 0, LOST_STEPS).await
+    });
+    run.unwrap();
+}
+
 /// Each image is a boot sector that writes the text behind it to the serial port.
 const COMPRESSED_STEPS: &str = r"
 console() { timeout 2 $(command -v plasmavmc) vm console $1 </dev/null || true; }
