@@ -14,7 +14,7 @@ use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::content::is_zero;
 use plasmavmc_disks::layers::pacer::Pacer;
 use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
-use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, Reason, ShortName, VmId};
+use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, OperationId, Reason, ShortName, VmId};
 use tokio::time::timeout;
 
 use super::{DiskOperation, with_notes};
@@ -53,10 +53,8 @@ pub async fn write_backup(
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
-    let is_full = sealed.disks.iter().any(|(name, disk)| since(name, disk).is_none());
-    let is_incremental = sealed.disks.iter().any(|(name, disk)| since(name, disk).is_some());
-    let image_notes = verify_images(operation, &sealed, is_full).await;
-    let readers = disks.open_sealed_disks(&sealed, since).await?;
+    let (readers, image_notes) = Box::pin(open_disks(operation, &sealed, since)).await?;
+    let is_incremental = readers.iter().any(|(_, _, is_incremental)| *is_incremental);
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     operation.report_step(format!("uploading disks to {target}"), read_bytes);
     for (name, data) in files {
@@ -102,19 +100,28 @@ async fn record_ownership(operation: &DiskOperation, vm: VmId, target: &ShortNam
     Ok(())
 }
 
-/// Only a full backup reads the images anyway. It goes on after damage, because it may be all that can be saved.
-async fn verify_images(operation: &DiskOperation, sealed: &SealedDisks, is_full: bool) -> Vec<String> {
-    if !is_full {
-        return Vec::new();
+/// The name of a disk, its reader, and whether that reads only changes.
+type OpenDisk = (String, VerifiedReader, bool);
+
+/// Also returns what is wrong with the images. Only a full backup verifies them, because it reads them anyway. It goes on
+/// after damage, because it may be all that can be saved.
+async fn open_disks(
+    operation: &DiskOperation,
+    sealed: &SealedDisks,
+    since: impl Fn(&str, &SealedDisk) -> Option<OperationId> + Copy,
+) -> Result<(Vec<OpenDisk>, Vec<String>), OperationError> {
+    let disks = &operation.disks;
+    let has_bases = sealed.disks.iter().all(|(name, disk)| since(name, disk).is_some());
+    if has_bases {
+        let readers = disks.open_sealed_disks(sealed, since).await?;
+        // This host may lack a base. The disks are then opened again, because a reader may have cached the damage.
+        if readers.iter().all(|(_, _, is_incremental)| *is_incremental) {
+            return Ok((readers, Vec::new()));
+        }
     }
-    let (mut notes, is_damaged) = operation
-        .disks
-        .context
-        .images
-        .verify_images_of(&sealed.spec.disks)
-        .await;
+    let (mut notes, is_damaged) = disks.context.images.verify_images_of(&sealed.spec.disks).await;
     notes.extend(is_damaged.then(|| "this backup may contain that damage".to_owned()));
-    notes
+    Ok((disks.open_sealed_disks(sealed, since).await?, notes))
 }
 
 fn backup_metadata(

@@ -94,7 +94,11 @@ const LOST_STEPS: &str = r"
 echo base >base.raw; truncate -s 1M base.raw; plasmavmc image import base.raw; image=$(ls $POOL/image-*)
 plasmavmc vm create db --vcpus 1 --memory 64M --agent none --disk image=base,size=8M --disk size=8M
 plasmavmc backup target add nas $LAB/nas
+# The record names a base for the next backup, but the disks that come back do not have it.
+plasmavmc backup create db; plasmavmc backup restore db --yes; plasmavmc backup create db
+plasmavmc vm snapshot revert db undo --yes
 printf x | dd of=$image bs=1 seek=$(($(stat -c %s $image) - 100)) conv=notrunc,fsync
+says 'this backup may contain that damage' plasmavmc backup create db
 
 plasmavmc vm snapshot create db one; plasmavmc image create data --vm db --disk disk1 --snapshot one
 refuses 'back up each of its VMs, delete the image, and restore' plasmavmc vm export db out
