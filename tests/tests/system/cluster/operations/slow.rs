@@ -12,11 +12,14 @@ use super::{boot_guest, run, with_hosts};
 
 const FAILPOINT_ENV: &str = "PLASMAVMC_FAILPOINT";
 const MAX_STEPS: u32 = 40;
-/// What must be the same before and after a case. The layers of disks are merged at their own pace.
+/// What must be the same before and after a case. The layers of disks are merged at their own pace, and the directory
+/// of their checksums stays for as long as its VM has a disk.
 const INVENTORY: &str = r#"inventory() {
     plasmavmc vm list | awk '{ print $1, $2, $3 }'
     plasmavmc image list 2>&1 | awk '{ print $1 }'
-    ls -A "$POOL" | grep -vE '\.layer-|^\.download-tiny-' || true
+    for file in $(ls -A "$POOL" | grep -vE '\.layer-|^\.download-tiny-' || true); do
+        [[ $file == .copy.* ]] && compgen -G "$POOL/*.${file#.copy.}" >/dev/null || echo $file
+    done
 }
 unchanged() { diff before <(inventory) >&2; }"#;
 
