@@ -31,6 +31,7 @@ mod program;
 mod routing;
 mod rules;
 pub mod seed;
+mod socket_table;
 mod transparent;
 mod udp_probe;
 mod uplink;

@@ -7,6 +7,7 @@ use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 use plasmavmc_kvm::machine::{check_vhost_net, qemu_user};
 use plasmavmc_kvm::storage_daemon::can_filter_connections;
 use plasmavmc_kvm::{cgroups, tool};
+use plasmavmc_net::holders::can_find_hidden_sockets;
 use plasmavmc_sandbox::{can_switch_users, landlock_abi, pool_fs};
 use plasmavmc_types::{HostInfo, PoolName, VmId};
 
@@ -39,6 +40,9 @@ impl Limitations {
             ));
         }
         found.extend(landlock_limitation(landlock_abi()));
+        if !can_find_hidden_sockets() {
+            found.push("the kernel does not list all sockets, so a guest that has broken out of QEMU could keep a stopped server from starting: use Linux 6.8 or newer, with the module tcp_diag".to_owned());
+        }
         if let Err(why) = can_filter_connections() {
             found.push(format!(
                 "other machines can use up the connections of replicas on this host, because the server cannot filter them without root: {why}"
