@@ -10,16 +10,20 @@ use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::preflight::host_memory_mb;
 use plasmavmc_sandbox::ChildSetup;
+use plasmavmc_store::clock::next_tick;
 use plasmavmc_types::{Inventory, Reason, Repository};
 use rustix::process::Resource;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::error::Elapsed;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
-use plasmavmc_backup_protocol::{Backup, BackupError, BackupManifest, MAX_PAYLOAD_BYTES, WorkerFrame, WorkerRequest};
+use plasmavmc_backup_protocol::{
+    Backup, BackupError, BackupManifest, CACHE_KEEP_FREE_BYTES, MAX_PAYLOAD_BYTES, WorkerFrame, WorkerRequest,
+};
 
 const WORKER_PROGRAM: &str = "plasmavmc-backup";
 /// A worker sends a keepalive every few seconds, but may have to wait for a processor.
@@ -34,6 +38,7 @@ const MAX_MANIFEST_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
 const MAX_MANIFEST_FILES: usize = 1024;
 /// The lowest memory limit of a worker. The index of a repository takes some hundred MB for each TB.
 const MIN_MEMORY_MB: u64 = 2048;
+const CACHE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One request to a repository. Dropping it kills the process, which does the repository no harm.
 #[derive(Debug)]
@@ -217,6 +222,37 @@ impl BackupWorker {
     }
 }
 
+/// Takes the room back that a worker was to leave for the server's own data. Runs until it is dropped.
+pub(crate) async fn limit_cache(cache: &Path) {
+    loop {
+        if let Err(error) = empty_cache_if_short(cache, CACHE_KEEP_FREE_BYTES / 2).await {
+            // The next round tries again, and a full disk fails what needs it.
+            tracing::warn!(%error, "failed to limit the cache of the backups");
+        }
+        sleep_until(next_tick(CACHE_CHECK_INTERVAL)).await;
+    }
+}
+
+/// It goes by the free room, because the size of the cache would not include files that are removed but still open.
+async fn empty_cache_if_short(cache: &Path, min_room: u64) -> io::Result<()> {
+    let is_due = pool_fs::run(cache, move |cache| {
+        Ok(pool_fs::room(&cache)? < min_room && pool_fs::read_dir(&cache)?.next().is_some())
+    });
+    if pool_fs::if_exists(is_due.await)? != Some(true) {
+        return Ok(());
+    }
+    tracing::warn!(cache = %cache.display(), "the disk is nearly full: ending the backup workers, and emptying their cache");
+    let killed = cgroups::kill_backup_workers();
+    // A worker chooses the depth of the tree, and `pool_fs` refuses a deep one.
+    let mut find = Command::new("find");
+    find.arg("-H").arg(cache).args(["-xdev", "-mindepth", "1", "-delete"]);
+    let status = find.kill_on_drop(true).launch().await?.wait().await?;
+    if !status.success() {
+        return Err(io::Error::other(format!("cannot empty {}: {status}", cache.display())));
+    }
+    killed
+}
+
 /// A repository chooses how much memory its key and its index take, so a worker gets only a part of the host's.
 fn memory_limit_mb() -> u64 {
     (host_memory_mb("/proc/meminfo".as_ref()).unwrap_or(0) / 4).max(MIN_MEMORY_MB)
@@ -338,6 +374,18 @@ mod tests {
             };
             assert_eq!(worker.read_manifest().await.is_ok(), fits, "{count} files");
         }
+    }
+
+    #[tokio::test]
+    async fn the_cache_is_emptied_only_if_its_disk_is_short_of_room() {
+        let cache = tempfile::tempdir().unwrap();
+        let deep = cache.path().join("level/".repeat(100));
+        std::fs::create_dir_all(&deep).unwrap();
+        empty_cache_if_short(cache.path(), 1).await.unwrap();
+        assert!(deep.exists());
+        empty_cache_if_short(cache.path(), u64::MAX).await.unwrap();
+        assert_eq!(std::fs::read_dir(cache.path()).unwrap().count(), 0);
+        empty_cache_if_short(&deep, u64::MAX).await.unwrap();
     }
 
     #[tokio::test]

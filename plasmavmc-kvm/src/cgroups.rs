@@ -120,6 +120,11 @@ pub fn backup_membership_file() -> io::Result<Option<File>> {
     open_members(BACKUPS)
 }
 
+/// Kills all backup workers and their children. Without cgroups, it does nothing.
+pub fn kill_backup_workers() -> io::Result<()> {
+    root().map_or(Ok(()), |root| write(&root.join(BACKUPS), "cgroup.kill", "1"))
+}
+
 fn open_members(group: &str) -> io::Result<Option<File>> {
     root()
         .ok()

@@ -15,10 +15,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use plasmavmc_backup_protocol::CACHE_KEEP_FREE_BYTES;
+use plasmavmc_sandbox::pool_fs;
 use rustic_core::{FileType, Id, RusticResult};
 use sha2::{Digest, Sha256};
 
-const KEEP_FREE_BYTES: u64 = 1 << 30;
 /// Enough for the directories of about 4 TB of disks.
 const MAX_PACK_BYTES: u64 = 512 << 20;
 /// Small files are downloaded by this many threads, because their time is that of the round trips.
@@ -34,7 +35,13 @@ pub fn content_id(content: &[u8]) -> Id {
 /// Creates the directory for one repository, and removes those that are no longer used.
 pub fn prepare_directory(root: &Path, url: &str) -> io::Result<PathBuf> {
     let own = root.join(content_id(url.as_bytes()).to_hex().as_str());
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&own)?;
+    let create = |path: &Path| fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    create(root)?;
+    // The server ends the workers if it finds a cache on a full disk, so the next ones have to do without.
+    if !own.exists() {
+        check_room(root, 0)?;
+        create(&own)?;
+    }
     File::open(&own)?.set_modified(SystemTime::now())?;
     for entry in fs::read_dir(root)? {
         let entry = entry?;
@@ -48,6 +55,13 @@ pub fn prepare_directory(root: &Path, url: &str) -> io::Result<PathBuf> {
         }
     }
     Ok(own)
+}
+
+fn check_room(directory: &Path, bytes: u64) -> io::Result<()> {
+    if pool_fs::room(directory)? < CACHE_KEEP_FREE_BYTES + bytes {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
 }
 
 pub struct MetadataCache {
@@ -164,10 +178,7 @@ impl MetadataCache {
     }
 
     fn store(&self, kind: FileType, id: &Id, content: &[u8]) -> io::Result<()> {
-        let space = rustix::fs::statvfs(&self.directory)?;
-        if space.f_bavail.saturating_mul(space.f_frsize) < KEEP_FREE_BYTES + content.len() as u64 {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        check_room(&self.directory, content.len() as u64)?;
         let directory = self.directory.join(kind.dirname());
         fs::create_dir_all(&directory)?;
         let mut file = tempfile::NamedTempFile::new_in(directory)?;

@@ -323,6 +323,17 @@ pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
     fs::metadata(pin(path.as_ref())?)
 }
 
+/// How many bytes still fit into the file system of a directory. A free inode counts for at most 256 KiB.
+pub fn room(directory: &Path) -> io::Result<u64> {
+    let found = rustix::fs::statvfs(directory)?;
+    // Some file systems have no fixed number of inodes.
+    let inodes = if found.f_files == 0 { u64::MAX } else { found.f_favail };
+    Ok(found
+        .f_bavail
+        .saturating_mul(found.f_frsize)
+        .min(inodes.saturating_mul(256 << 10)))
+}
+
 pub fn set_permissions(path: impl AsRef<Path>, permissions: Permissions) -> io::Result<()> {
     fs::set_permissions(pin(path.as_ref())?, permissions)
 }

@@ -10,3 +10,6 @@ mod frame;
 pub use error::BackupError;
 pub use frame::{BLOCK_BYTES, CHUNK_BYTES, FileEntry, MAX_PAYLOAD_BYTES, NewBackup, WorkerFrame, WorkerRequest};
 pub use plasmavmc_types::{Backup, BackupManifest};
+
+/// A worker leaves this much room in the file system of its cache. With half of it left, the server empties the cache.
+pub const CACHE_KEEP_FREE_BYTES: u64 = 1 << 30;
