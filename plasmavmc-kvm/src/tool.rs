@@ -275,7 +275,10 @@ fn share_with_group(path: &Path, gid: u32) -> io::Result<()> {
 /// Only a denial counts. The tool reports any other problem itself.
 pub(crate) fn can_open(path: &Path, access: Access) -> bool {
     let mut needed = rustix::fs::Access::READ_OK;
-    let writes = matches!(access, Access::Write | Access::WriteDirectory);
+    let writes = matches!(
+        access,
+        Access::Write | Access::WriteDirectory | Access::WriteFlatDirectory
+    );
     needed.set(rustix::fs::Access::WRITE_OK, writes);
     rustix::fs::accessat(CWD, path, needed, AtFlags::EACCESS) != Err(rustix::io::Errno::ACCESS)
 }

@@ -5,8 +5,10 @@
 //!
 //! Must never: stay after a start that failed; write its state when it ends, because another host may already have it.
 
+use std::fs::Permissions;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -24,6 +26,8 @@ use crate::tool::Tool;
 const MAX_STATE_FILE_BYTES: u64 = 4 << 20;
 /// swtpm has four files. The server opens each one, so a pool or a swtpm must not choose their number.
 const MAX_STATE_ENTRIES: usize = 16;
+/// Files that it has removed are not among the entries.
+const MAX_OPEN_FILES: u64 = 64;
 const SWTPM_PROGRAM: &str = "swtpm";
 /// Newer versions shut the TPM down when its QEMU has gone, unless they get this flag. That writes its state.
 const NO_AUTO_SHUTDOWN_FLAG: &str = "disable-auto-shutdown";
@@ -51,9 +55,7 @@ impl Tpm {
             ProgramError::Start { program, source }.to_preflight_error("tpm", path)
         };
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
-        let mut tool = Tool::service(path)
-            .limit(rustix::process::Resource::Fsize, MAX_STATE_FILE_BYTES)
-            .own_file(state.to_owned(), Access::WriteDirectory);
+        let mut tool = confined(path, state);
         for file in pool_fs::run(state, list_files).await.map_err(failed)? {
             tool = tool.own_file(file, Access::Write);
         }
@@ -88,6 +90,27 @@ impl Tpm {
     pub fn detach(mut self) {
         self.process = None;
     }
+}
+
+fn confined(program: &Path, state: &Path) -> Tool {
+    Tool::service(program)
+        .limit(rustix::process::Resource::Fsize, MAX_STATE_FILE_BYTES)
+        .limit(rustix::process::Resource::Nofile, MAX_OPEN_FILES)
+        .own_file(state.to_owned(), Access::WriteFlatDirectory)
+}
+
+/// Keeps swtpm from creating more files if its directory has too many, and returns whether this call has done so. The
+/// next start names the directory, or opens it again if it was cleaned up.
+///
+/// That needs no process id, so it also stops a swtpm that has outlived the server or its QEMU.
+pub fn close_if_overfull(state: &Path) -> io::Result<bool> {
+    let is_open = pool_fs::metadata(state)?.permissions().mode() & 0o020 != 0;
+    let is_due = is_open && pool_fs::read_dir(state)?.nth(MAX_STATE_ENTRIES).is_some();
+    if is_due {
+        // It has its access through the group, and cannot change a mode.
+        pool_fs::set_permissions(state, Permissions::from_mode(0o750))?;
+    }
+    Ok(is_due)
 }
 
 /// Refuses the directory of a TPM once its listing has reached an entry too many. The first one has the index 0.
@@ -135,6 +158,26 @@ impl Drop for Tpm {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_tpm_with_too_many_files_can_create_no_more() {
+        if !plasmavmc_sandbox::can_switch_users() || !plasmavmc_sandbox::has_landlock() {
+            return;
+        }
+        let pool = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(&pool, Permissions::from_mode(0o711)).unwrap();
+        let state = pool.path().join(format!("tpm.{}.state", uuid::Uuid::from_u128(1)));
+        std::fs::create_dir(&state).unwrap();
+        let mut perl = confined(Path::new("perl"), &state).command().await.unwrap();
+        let script = "die 'mkdir' if mkdir 'sub'; for (1..17) { open my $file, '>', $$ . '-' . $_ or die $! }";
+        perl.current_dir(&state).args(["-e", script]);
+        assert!(!close_if_overfull(&state).unwrap());
+        let output = perl.output().await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(close_if_overfull(&state).unwrap());
+        assert!(!perl.output().await.unwrap().status.success());
+        assert_eq!(std::fs::read_dir(&state).unwrap().count(), 17);
+    }
 
     #[test]
     fn a_directory_with_too_many_entries_is_refused_by_its_name() {

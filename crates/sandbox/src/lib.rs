@@ -73,6 +73,8 @@ pub enum Access {
     Write,
     /// The same for a directory in a pool, which may hold devices: see [`pool_fs::open_without_devices`].
     WriteDirectory,
+    /// The same, but it may create no directories.
+    WriteFlatDirectory,
     /// Read files; create, remove and connect to Unix sockets.
     Sockets,
 }
@@ -94,6 +96,7 @@ impl Access {
                     | RemoveDir
                     | Refer
             }
+            Self::WriteFlatDirectory => Self::WriteDirectory.rights() & !MakeDir,
             Self::Modify => ReadFile | WriteFile | Truncate,
             Self::Sockets => ReadFile | MakeSock | RemoveFile | ResolveUnix,
         }

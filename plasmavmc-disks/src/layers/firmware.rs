@@ -13,12 +13,13 @@ use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::tpm::close_if_overfull;
 use plasmavmc_proto::node::{ReadFirmwareStateRequest, StoreFirmwareStateRequest};
 use plasmavmc_store::Transaction;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::clock::{boottime_ms, wall_ms};
+use plasmavmc_store::clock::{boottime_ms, next_tick, wall_ms};
 use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{DiskManager, DisksError};
 use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive, parts_of};
@@ -26,6 +27,7 @@ use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive, parts_of};
 /// Long enough for a restart of the replica's server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const TPM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl DiskManager {
     pub(crate) fn firmware_files(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareFiles, DisksError> {
@@ -272,6 +274,36 @@ impl DiskManager {
         };
         self.supervise(running, |(vm, _), spec| flush_changes(self.clone(), vm, spec))
             .await;
+    }
+
+    /// Also for VMs that are off, because a swtpm that was taken over does not end. Runs until it is dropped.
+    pub(super) async fn limit_tpm_files(&self) {
+        let with_tpm = |view: &ClusterView| -> BTreeMap<VmId, ()> {
+            let has_tpm = |vm: VmId| view.vm_record(vm).is_some_and(|record| record.spec().tpm);
+            let vms = view.vms.keys().copied();
+            vms.filter(|vm| has_tpm(*vm) && self.has_files_of(view, *vm))
+                .map(|vm| (vm, ()))
+                .collect()
+        };
+        self.supervise(
+            || self.with_view(with_tpm),
+            |vm, ()| limit_tpm_files_of(self.clone(), vm),
+        )
+        .await;
+    }
+}
+
+async fn limit_tpm_files_of(disks: DiskManager, vm: VmId) {
+    loop {
+        sleep_until(next_tick(TPM_CHECK_INTERVAL)).await;
+        let Ok(files) = disks.spec(vm).and_then(|spec| disks.firmware_files(vm, &spec)) else {
+            continue;
+        };
+        let closed = files.run_io(|files| close_if_overfull(&files.live_paths()[1])).await;
+        // The errors of its pool are in the status. Its snapshots, backups and starts fail, and name the directory.
+        if closed.unwrap_or(false) {
+            tracing::error!(%vm, "the TPM has too many files, so it may create no more: a guest may have taken over swtpm");
+        }
     }
 }
 

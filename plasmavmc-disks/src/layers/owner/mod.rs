@@ -86,6 +86,7 @@ impl DiskManager {
             self.supervise_owners(),
             self.sweep_loop(),
             self.flush_firmware_changes(),
+            self.limit_tpm_files(),
             self.run_live_restores(),
             self.context.revoke_nfs_locks(),
             self.context.remove_discarded_images(),
@@ -162,7 +163,7 @@ impl DiskManager {
         }
     }
 
-    fn has_files_of(&self, view: &ClusterView, vm: VmId) -> bool {
+    pub(super) fn has_files_of(&self, view: &ClusterView, vm: VmId) -> bool {
         view.vms.get(&vm).is_some_and(|vm| vm.involves_host(self.host))
             || ReplicaSet::for_vm(view, vm).is_some_and(|set| set.replica(self.host).is_some())
     }
