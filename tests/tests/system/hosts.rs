@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, LabHost, Program};
+use rustix::process::{Pid, getsid};
 
 const SOON: Duration = Duration::from_secs(10);
 
@@ -67,6 +68,17 @@ fn orphans_are_reaped() {
     host.spawn(&Program::new("setsid").args(["--fork", "sleep", "0.1"]))
         .expect("a process");
     until("only PID 1 is left", || host.processes().len() == 1);
+}
+
+/// Otherwise the end of an orphan sends SIGHUP to the paused programs of all hosts, if the owner of the lab was started
+/// with `setsid`.
+#[test]
+fn orphans_get_a_parent_outside_of_their_session() {
+    let lab = lab(1);
+    let session = |pid: u32| getsid(Pid::from_raw(pid.cast_signed())).expect("a session");
+    let init = lab[0].processes()[0];
+    let process = lab[0].spawn(&Program::new("sleep").arg("999")).expect("a process");
+    assert_ne!(session(init), session(process.pid()));
 }
 
 #[test]

@@ -239,6 +239,10 @@ impl LabHost {
                 "--fork",
                 "--kill-child",
                 "--",
+                // As on a real host. When an orphan ends whose new parent is in its session but not in its group, Linux
+                // may take that group for an abandoned job, and sends SIGHUP if a member is stopped. The programs of
+                // all hosts are in one group, so a fault on one host would end a stopped server on another.
+                "setsid",
             ]);
         let name = links::port_name(self.index);
         let shell = HolderProcess::start(enter, INIT_SCRIPT, &name)?;
