@@ -6,12 +6,13 @@
 mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_core::drives::{DriveProblem, ErrorCount, Health};
 use plasmavmc_disks::pools::Pools;
+use plasmavmc_disks::pools::identity::replace_synced;
 use plasmavmc_kvm::pool_fs::{self, if_exists};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::PoolName;
@@ -82,15 +83,6 @@ impl Memory {
         memory.troubled.retain(is_lasting);
         Ok(memory)
     }
-
-    fn store(&self, file: &Path) -> io::Result<()> {
-        let next = file.with_extension("new");
-        if_exists(pool_fs::remove_file(&next))?;
-        let mut written = pool_fs::create_new(&next, 0o600)?;
-        written.write_all(&serde_json::to_vec(self)?)?;
-        written.sync_all()?;
-        pool_fs::rename(&next, file)
-    }
 }
 
 pub struct DriveWatcher {
@@ -138,7 +130,10 @@ impl DriveWatcher {
             loaded.map(|memory| self.memory = memory)
         } else if self.stored.as_ref() != Some(&self.memory) {
             let memory = self.memory.clone();
-            pool_fs::run(&self.file, move |file| memory.store(&file)).await
+            pool_fs::run(&self.file, move |file| {
+                replace_synced(&file, &serde_json::to_vec(&memory)?)
+            })
+            .await
         } else {
             Ok(())
         };
