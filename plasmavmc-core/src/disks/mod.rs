@@ -202,7 +202,7 @@ pub enum Action {
     /// Seal one disk here, so that its active layer can be merged into this one.
     Seal(LayerName),
     /// Record checksums for some time. If the layer reads a part of a cluster from damaged data, that is repaired
-    /// instead, or else the cluster gets the entry [`compare::LOST`], unless it [`awaits_replica`].
+    /// instead, or else the cluster gets the entry [`compare::LOST`], if [`gives_up_repair`] says so.
     Record(LayerName, Urgency),
     /// Compare the checksums of a layer with those that other hosts have for this seal: see [`compare`].
     Compare(LayerName, OperationId, Vec<HostId>),
@@ -284,6 +284,15 @@ pub fn awaits_replica(repair: &Outcome, urgency: Urgency) -> bool {
     urgency != Urgency::Urgent && matches!(repair, Outcome::Repaired { has_asked_all, .. } if !has_asked_all)
 }
 
+/// Whether the clusters that [`Action::Record`] could not repair are marked as lost. A failure may pass.
+pub fn gives_up_repair(repair: &Outcome, urgency: Urgency) -> bool {
+    match repair {
+        Outcome::Repaired { .. } => !awaits_replica(repair, urgency),
+        Outcome::Failed(_) => urgency == Urgency::Urgent,
+        _ => false,
+    }
+}
+
 /// How far the verification of a layer has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verification {
@@ -309,8 +318,8 @@ pub struct Owner {
     waiting_since_ms: BTreeMap<LayerName, u64>,
     /// The operations that have begun to read. A comparison must not change what they have verified.
     reading: BTreeSet<OperationId>,
-    /// The layer that last had to wait: see [`awaits_replica`].
-    unrepaired: Option<LayerName>,
+    /// The layer that last had to wait, and since when it has been failing: see [`gives_up_repair`].
+    unrepaired: Option<(LayerName, Option<u64>)>,
     scrub: scrub::Scrubber,
 }
 

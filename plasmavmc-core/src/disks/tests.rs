@@ -258,6 +258,28 @@ fn damage_beside_a_write_waits_for_a_silent_host_until_space_is_short() {
 }
 
 #[test]
+fn a_repair_beside_a_write_that_fails_is_given_up_only_after_ten_minutes_or_if_space_is_short() {
+    assert!(!gives_up_repair(&Outcome::Postponed, Urgency::Urgent));
+    for (later_ms, headroom_bytes, gives_up) in [(599_000, u64::MAX, false), (600_000, u64::MAX, true), (2, 0, true)] {
+        let (cluster, mut owner, mut decisions) = (running(), Owner::default(), Vec::new());
+        let mut found = files(1, false);
+        found[0].layers.get_mut(ACTIVE).unwrap().used_bytes = 10 << 30;
+        for (at_ms, headroom_bytes) in [(0, u64::MAX), (1, u64::MAX), (later_ms, headroom_bytes)] {
+            found[0].headroom_bytes = headroom_bytes;
+            round_at(&mut owner, &cluster, at_ms, None, |action| match action {
+                Action::Inspect => Outcome::Inspected(found.clone()),
+                Action::Record(_, urgency) => {
+                    decisions.push(gives_up_repair(&failure(false), *urgency));
+                    failure(false)
+                }
+                _ => Outcome::Done,
+            });
+        }
+        assert_eq!(decisions, [false, false, gives_up], "{later_ms}");
+    }
+}
+
+#[test]
 fn the_checkpoint_after_a_repair_is_tried_ever_less_often_until_it_succeeds() {
     let (mut cluster, mut owner) = (replicated(), Owner::default());
     let report = ScrubReport {

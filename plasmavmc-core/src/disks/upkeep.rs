@@ -19,6 +19,8 @@ const BACKGROUND_BYTES: u64 = 256 << 20;
 /// How long merges and backups wait for a host that is recording its checksums, and for one that does not answer.
 const RECORDING_PATIENCE_MS: u64 = 600_000;
 const SILENCE_PATIENCE_MS: u64 = 5000;
+/// A drive that fails every write must not keep a layer without checksums for longer than this.
+const FAILURE_PATIENCE_MS: u64 = 600_000;
 /// Nothing is merged during a backup. With this many layers that nobody needs, the next one waits.
 const BACKLOG_LAYERS: usize = 6;
 const MIN_POLL_MS: u64 = 100;
@@ -227,7 +229,11 @@ impl Owner {
     fn next_check(&mut self, input: &OwnerInput<'_>, files: &[DiskFiles], trusted: &TrustedSeals) -> Option<Action> {
         let sealed = || files.iter().flat_map(DiskFiles::sealed);
         if let Some((name, layer)) = sealed().find(|(_, layer)| layer.table.is_none()) {
-            if self.unrepaired.as_ref() == Some(&name) && needs_merges(files) {
+            if let Some((unrepaired, failing_since_ms)) = &self.unrepaired
+                && *unrepaired == name
+                && (needs_merges(files)
+                    || failing_since_ms.is_some_and(|it| input.now_ms.abs_diff(it) >= FAILURE_PATIENCE_MS))
+            {
                 return Some(Action::Record(name, Urgency::Urgent));
             }
             return Some(Action::Record(name, urgency(input, layer.cluster_bytes)));
@@ -306,7 +312,12 @@ impl Owner {
                         is_in_files: true,
                     },
                 );
-                (self.unrepaired, self.round.is_upkeep_over) = (Some(layer.clone()), true);
+                (self.unrepaired, self.round.is_upkeep_over) = (Some((layer.clone(), None)), true);
+            }
+            Action::Record(layer, _) if has_failed => {
+                let earlier = self.unrepaired.take().filter(|(name, _)| name == layer);
+                let since_ms = earlier.and_then(|(_, since_ms)| since_ms).unwrap_or(input.now_ms);
+                self.unrepaired = Some((layer.clone(), Some(since_ms)));
             }
             Action::Record(layer, _) => {
                 if let Outcome::Repaired { clusters, .. } = outcome {

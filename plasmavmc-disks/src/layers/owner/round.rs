@@ -108,14 +108,7 @@ impl<'a> Round<'a> {
     }
 
     pub async fn execute(&mut self, action: &Action) -> Outcome {
-        match Box::pin(self.try_execute(action)).await {
-            Ok(outcome) => outcome,
-            Err(DisksError::VmInTransition | DisksError::Rejected(_) | DisksError::Store(_)) => Outcome::Postponed,
-            Err(error) => Outcome::Failed(Failure {
-                text: error_chain(&error),
-                is_in_files: error.is_caused_by_files(),
-            }),
-        }
+        outcome_of(Box::pin(self.try_execute(action)).await)
     }
 
     async fn try_execute(&mut self, action: &Action) -> Result<Outcome, DisksError> {
@@ -529,13 +522,20 @@ impl<'a> Round<'a> {
             disk: layer.disk.clone(),
             tag: found.below.clone(),
         };
-        let repaired = Box::pin(self.repair(&below, &found.damaged, &[], false)).await;
-        // Also after a failure, because a drive that fails every write must not keep the layer without checksums.
-        let waits = |it: &Outcome| *it == Outcome::Interrupted || disks::awaits_replica(it, urgency);
-        if !repaired.as_ref().is_ok_and(waits) {
+        let repaired = outcome_of(Box::pin(self.repair(&below, &found.damaged, &[], false)).await);
+        if disks::gives_up_repair(&repaired, urgency) {
             self.sealed(&layer.disk).await?.mark_lost(&found).await?;
         }
-        repaired
+        Ok(match repaired {
+            Outcome::Failed(failure) => Outcome::Failed(Failure {
+                text: format!(
+                    "disk {} is damaged, and its repair has failed: {}",
+                    layer.disk, failure.text
+                ),
+                is_in_files: true,
+            }),
+            other => other,
+        })
     }
 
     async fn repair(
@@ -601,6 +601,17 @@ impl<'a> Round<'a> {
             Some(_) => disks.commit_change(|view| Ok(report(view))).await,
             None => Ok(()),
         }
+    }
+}
+
+fn outcome_of(result: Result<Outcome, DisksError>) -> Outcome {
+    match result {
+        Ok(outcome) => outcome,
+        Err(DisksError::VmInTransition | DisksError::Rejected(_) | DisksError::Store(_)) => Outcome::Postponed,
+        Err(error) => Outcome::Failed(Failure {
+            text: error_chain(&error),
+            is_in_files: error.is_caused_by_files(),
+        }),
     }
 }
 
