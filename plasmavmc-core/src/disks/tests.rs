@@ -304,6 +304,37 @@ fn the_checkpoint_after_a_repair_is_tried_ever_less_often_until_it_succeeds() {
 }
 
 #[test]
+fn the_resync_of_damaged_disks_waits_for_a_host_that_reboots_and_not_for_a_dead_one() {
+    for (is_fenced, silent_ms, waits) in [(false, DAY_MS, true), (true, 599_000, true), (true, 600_000, false)] {
+        let mut cluster = replicated().with_silent_host(2, silent_ms);
+        let report = ScrubReport {
+            replica: Some(ReplicaEpoch::FIRST),
+            damaged_bytes: CLUSTER_BYTES,
+            ..ScrubReport::default()
+        };
+        change(&mut cluster, 1, |points| points.scrubs = [(host_id(1), report)].into());
+        let mut record = cluster.view.vms[&vm_id(1)].replicas.clone().unwrap().value;
+        let new = Replica {
+            state: ReplicaState::Syncing,
+            is_incomplete: true,
+            ..record.replicas[&host_id(2)]
+        };
+        record.replicas.insert(host_id(3), new);
+        cluster.view.revision += 1;
+        let revision = cluster.view.revision;
+        cluster.view.put(Entry::Replicas(vm_id(1), record), revision);
+        if is_fenced {
+            let session = cluster.view.hosts.get_mut(&host_id(2)).unwrap().session.as_mut();
+            let session = &mut session.unwrap().value;
+            *session = session.fenced();
+        }
+        let set = ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap();
+        let counts = |host| set.is_worth_waiting_for(host, &cluster.heard);
+        assert_eq!(set.would_spread_damage(host_id(3), counts), waits, "{silent_ms}");
+    }
+}
+
+#[test]
 fn a_merge_is_closed_without_its_later_steps_after_any_failure_and_that_is_reported() {
     use MergeStep::{Close, Copy, Finalize, Flush, MoveChecksums};
     let steps = [MoveChecksums, Copy, Flush, Finalize];

@@ -16,15 +16,12 @@ use super::ClusterLoad;
 use super::load::LoadExcludingVm;
 
 use crate::devices;
-use crate::replicas::{ReplicaSet, leader};
+use crate::replicas::{REPLACE_REPLICA_AFTER_MS, ReplicaSet, leader};
 use crate::view::{ClusterView, HeartbeatAges, HostView};
 use crate::vms::files::{RequiredFile, unreplicated_files};
 use crate::vms::hardware::required_cpu_features;
 use crate::vms::visible::{HostState, host, is_host_removed};
 use crate::vms::volumes::kept_volume_host;
-
-/// A replica on a host that has been offline this long is replaced, if another host can take it. A reboot takes less.
-pub const REPLACE_REPLICA_AFTER_MS: u64 = 600_000;
 
 /// A host, with all data that does not depend on the VM.
 #[derive(Debug)]

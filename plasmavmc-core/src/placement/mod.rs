@@ -15,7 +15,6 @@ use plasmavmc_types::{HostId, VmId};
 use crate::stored::PlacementMode;
 use crate::view::{ClusterView, HeartbeatAges};
 
-pub(crate) use fit::REPLACE_REPLICA_AFTER_MS;
 pub use load::ClusterLoad;
 pub use size::check_size;
 

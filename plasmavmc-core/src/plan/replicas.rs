@@ -18,8 +18,7 @@ use plasmavmc_types::{HaPolicy, HostId, ObservedState, VmId, VmRecord};
 
 use super::place::{HostChoice, HostSearchResult};
 use super::{ControlActionKind, ControlPlanner, should_run};
-use crate::placement::REPLACE_REPLICA_AFTER_MS;
-use crate::replicas::{ReplicaSet, damage, join_with_and, leader};
+use crate::replicas::{REPLACE_REPLICA_AFTER_MS, ReplicaSet, damage, join_with_and, leader};
 use crate::snapshots::{active_image_operation, scrub};
 use crate::stored::Entry;
 use crate::transaction::Transaction;

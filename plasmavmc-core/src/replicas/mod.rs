@@ -61,6 +61,9 @@ pub const MIN_REPLICAS: usize = 2;
 /// A cold start waits this long for a host that may still have the unflushed writes.
 pub const COLD_START_AFTER_MS: u64 = 180_000;
 
+/// A replica on a host that has been offline this long is replaced, if another host can take it. A reboot takes less.
+pub const REPLACE_REPLICA_AFTER_MS: u64 = 600_000;
+
 /// The stored replication state of one VM.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaSet<'a> {
@@ -205,12 +208,18 @@ impl<'a> ReplicaSet<'a> {
         self.handover().is_some() || self.is_member(primary) && !self.is_in_sync(primary) && !self.replicas.value.clean
     }
 
-    /// Whether a new replica would get damaged data and record it as correct, although another one may be intact.
-    pub fn would_spread_damage(&self, to: HostId) -> bool {
+    /// Whether a resync waits for a host to repair damage. Its replica is dropped only once the new one is in sync, so
+    /// waiting for a dead host would leave the VM unprotected for ever.
+    pub fn is_worth_waiting_for(&self, host: HostId, heartbeat_ages: &HeartbeatAges) -> bool {
+        self.has_open_session(host) || heartbeat_ages.silent_ms(host) < REPLACE_REPLICA_AFTER_MS
+    }
+
+    /// Whether a new replica would get damaged data, although that on a host which `counts` may be intact.
+    pub fn would_spread_damage(&self, to: HostId, counts: impl Fn(HostId) -> bool) -> bool {
         let mut replicas = self.replicas.value.replicas.iter();
         self.is_damaged(self.primary())
             && self.replica(to).is_some_and(|replica| replica.is_incomplete)
-            && replicas.any(|(host, replica)| !replica.is_incomplete && !self.is_damaged(*host))
+            && replicas.any(|(host, replica)| !replica.is_incomplete && !self.is_damaged(*host) && counts(*host))
     }
 
     fn host_session(&self, host: HostId) -> Option<&'a Session> {

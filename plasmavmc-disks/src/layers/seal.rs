@@ -230,7 +230,8 @@ impl DiskManager {
                 let SealedDisk { disk, seal, .. } = sealed_disk;
                 let driver = self.driver(disk)?;
                 let mut verifier = Verifier::new(self, sealed.vm, &sealed.paths, disk, &seal.layers).await?;
-                Box::pin(verifier.repair_unrecorded()).await?;
+                // It would fail on a cluster that is marked as lost, too.
+                Box::pin(verifier.repair_unrecorded(|fetched| !fetched.has_asked_all)).await?;
                 if let Some(base) = base
                     && let Some(base) = driver.find_seal(&seal.volume, trusted, base).await?
                     && let Some(reader) = driver.open_changes(disk, resources, [&base, seal]).await?

@@ -47,6 +47,8 @@ pub(crate) struct Fetched {
     pub clusters: BTreeMap<u64, Vec<u8>>,
     /// Whether every host with a replica has answered.
     pub has_asked_all: bool,
+    /// Whether one that has not may be back soon.
+    pub is_worth_waiting: bool,
 }
 
 /// Data that was read.
@@ -55,7 +57,7 @@ pub(crate) struct Mended {
     pub data: Vec<u8>,
     /// The clusters in it that are damaged, and that no host has supplied.
     pub lost: Vec<u64>,
-    pub has_asked_all: bool,
+    pub is_worth_waiting: bool,
 }
 
 /// Reads a disk that does not change. It fails rather than return damaged data.
@@ -113,8 +115,9 @@ impl Verifier {
     }
 
     /// A layer without checksums may read a part of a cluster from damaged data, which [`Self::mend`] cannot see. This
-    /// repairs such damage, or else marks its clusters as lost. The caller does not hold the VM's lock.
-    pub async fn repair_unrecorded(&mut self) -> Result<(), DisksError> {
+    /// repairs such damage, or else marks its clusters as lost, unless it `waits` for a host that has not answered.
+    /// The caller does not hold the VM's lock.
+    pub async fn repair_unrecorded(&mut self, waits: fn(&Fetched) -> bool) -> Result<(), DisksError> {
         if self.layers.len() < 2 {
             return Ok(());
         }
@@ -123,11 +126,11 @@ impl Verifier {
         while let Some(found) = Box::pin(sealed.find_inherited_damage(&self.layers)).await? {
             disks.request_scrub(vm).await?;
             let fetched = disks.fetch_clusters(vm, name, &found.damaged).await;
-            if !fetched.has_asked_all && fetched.clusters.len() < found.damaged.len() {
+            if waits(&fetched) && fetched.clusters.len() < found.damaged.len() {
                 let host = disks.with_view(|view| view.host_name(disks.host));
                 return Err(DisksError::Damaged(format!(
                     "disk {name} is damaged on host {host}, and a host that may have that data does not answer. Try \
-                     again when all hosts with a replica are online"
+                     again when all hosts with a replica are online. If one is gone for good, remove it from the cluster"
                 )));
             }
             let _lock = disks.context.vm_locks.lock(vm).await;
@@ -163,11 +166,11 @@ impl Verifier {
             let sealed = SealedLayers::new(&self.disks, self.vm, &self.paths, &self.disk).await?;
             damaged = Box::pin(sealed.confirm_damage(&self.layers, damaged)).await?;
         }
-        let (mut lost, mut has_asked_all) = (Vec::new(), true);
+        let (mut lost, mut is_worth_waiting) = (Vec::new(), false);
         if !damaged.is_empty() {
             self.disks.request_scrub(self.vm).await?;
             let fetched = self.disks.fetch_clusters(self.vm, &self.disk.name, &damaged).await;
-            has_asked_all = fetched.has_asked_all;
+            is_worth_waiting = fetched.is_worth_waiting;
             for cluster in damaged.into_keys() {
                 let place = &mut data[(cluster * CLUSTER_BYTES - start) as usize..][..CLUSTER_BYTES as usize];
                 match fetched.clusters.get(&cluster).filter(|it| it.len() == place.len()) {
@@ -179,7 +182,7 @@ impl Verifier {
         Ok(Mended {
             data,
             lost,
-            has_asked_all,
+            is_worth_waiting,
         })
     }
 
@@ -283,14 +286,17 @@ impl DiskManager {
 
     /// Asks all other hosts with a replica, also one that is out of sync. The caller does not hold the VM's lock.
     pub(super) async fn fetch_clusters(&self, vm: VmId, disk: &ShortName, wanted: &Checksums) -> Fetched {
+        let ages = self.context.cache.heartbeat_ages(tokio::time::Instant::now());
         let hosts = self.with_view(|view| {
             let set = ReplicaSet::for_vm(view, vm)?;
             let others = set.hosts_with_data_except(self.host);
-            Some(Vec::from_iter(others.map(|host| (host, set.has_open_session(host)))))
+            let describe = |host| (host, set.has_open_session(host), set.is_worth_waiting_for(host, &ages));
+            Some(Vec::from_iter(others.map(describe)))
         });
-        let (mut clusters, mut has_asked_all) = (BTreeMap::new(), true);
-        for (host, is_online) in hosts.unwrap_or_default() {
+        let (mut clusters, mut has_asked_all, mut is_worth_waiting) = (BTreeMap::new(), true, false);
+        for (host, is_online, is_expected) in hosts.unwrap_or_default() {
             has_asked_all &= is_online;
+            is_worth_waiting |= !is_online && is_expected;
             let missing = wanted
                 .iter()
                 .filter(|(cluster, _)| is_online && !clusters.contains_key(*cluster));
@@ -309,7 +315,7 @@ impl DiskManager {
                     }
                     Err(error) => {
                         tracing::warn!(%vm, %host, %error, "cannot read from the other replica");
-                        has_asked_all = false;
+                        (has_asked_all, is_worth_waiting) = (false, true);
                         break;
                     }
                 }
@@ -318,6 +324,7 @@ impl DiskManager {
         Fetched {
             clusters,
             has_asked_all,
+            is_worth_waiting,
         }
     }
 

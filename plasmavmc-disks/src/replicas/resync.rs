@@ -210,10 +210,12 @@ impl ResyncTarget {
                 return Err(DisksError::from(LayerError::TooManyLayers(disk.name.clone())).into());
             }
         }
-        if disks
-            .with_view(|view| ReplicaSet::for_vm(view, self.vm).is_some_and(|set| set.would_spread_damage(self.host)))
-        {
-            let why = "the disks on the VM's host are damaged: scrub the VM, or migrate it to its intact replica";
+        let ages = self.deps.cache.heartbeat_ages(Instant::now());
+        let spreads =
+            |set: ReplicaSet<'_>| set.would_spread_damage(self.host, |it| set.is_worth_waiting_for(it, &ages));
+        if disks.with_view(|view| ReplicaSet::for_vm(view, self.vm).is_some_and(spreads)) {
+            let why = "the disks on the VM's host are damaged: scrub the VM, or migrate it to its intact replica. If \
+                       that one is offline, bring its host back";
             return Err(KeeperError::Peer(why.to_owned()));
         }
         // If it cannot be read, the guest is not paused for nothing.
@@ -387,7 +389,7 @@ impl LayerSender<'_> {
         let (chain, tools) = (self.paths.run_io(disk, read).await?, deps.disks.disk_tools());
         let mut reader = tools.open_delta(disk, &self.paths.0, &chain, layers.len()).await?;
         let mut verifier = Verifier::new(&deps.disks, self.target.vm, &self.paths, disk, &chain).await?;
-        Box::pin(verifier.repair_unrecorded()).await?;
+        Box::pin(verifier.repair_unrecorded(|fetched| fetched.is_worth_waiting)).await?;
         let header = LayerHeader {
             disk: disk.name.to_string(),
             seal: transfer.map(|transfer| transfer.seal.to_string()),
@@ -403,10 +405,10 @@ impl LayerSender<'_> {
             let Mended {
                 data,
                 lost,
-                has_asked_all,
+                is_worth_waiting,
             } = verifier.mend(range.start, data).await?;
             // Otherwise the VM gets its replica, which knows of the damage, too.
-            if let Some(cluster) = lost.first().filter(|_| !has_asked_all) {
+            if let Some(cluster) = lost.first().filter(|_| is_worth_waiting) {
                 return Err(verifier.damage_error(*cluster).into());
             }
             let bytes = data.len() as u64;

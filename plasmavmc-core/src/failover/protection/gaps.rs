@@ -197,7 +197,7 @@ pub(crate) fn sync_problem(set: &ReplicaSet<'_>, host: HostId) -> Problem {
             return failed_sync(error);
         }
         failed_sync(error)
-    } else if set.would_spread_damage(host) {
+    } else if set.would_spread_damage(host, |other| set.has_open_session(other)) {
         let text = format!("its own disks are damaged, so they are not copied to {name}");
         Problem::needs_person(Cause::ReplicaDamaged, text, "Scrub the VM, or restore a backup")
     } else if set.is_damaged(host) {
