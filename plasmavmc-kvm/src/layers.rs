@@ -245,6 +245,13 @@ impl LayerChain {
         Ok(())
     }
 
+    /// Tries to let the copy go on until QEMU agrees. Run it only beside [`Self::copy_down`], which has the deadline.
+    pub async fn release_merge(&self) {
+        while self.hold_merge(false).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Lets QEMU drop the upper layer.
     pub async fn finalize_merge(&self) -> Result<(), LayerError> {
         let id = merge_job_id(&self.disk.name);
@@ -421,20 +428,51 @@ mod tests {
 
     use super::*;
 
-    /// A monitor whose only job advances with every command.
+    /// A monitor whose only job advances with every command. It refuses the first attempt to lift its limit.
     async fn serve_endless_job(listener: UnixListener, job: String) -> io::Result<()> {
         let (input, mut output) = listener.accept().await?.0.into_split();
         let greeting = json!({ "QMP": { "version": { "qemu": { "major": 7, "minor": 2, "micro": 0 } } } });
         output.write_all(format!("{greeting}\n").as_bytes()).await?;
         let (mut lines, mut progress) = (BufReader::new(input).lines(), 0_u64);
+        let (mut speed, mut has_refused) = (json!(0), false);
         while let Some(line) = lines.next_line().await? {
             let command: Value = serde_json::from_str(&line)?;
             progress += 1;
-            let jobs = json!([{ "id": job, "status": "running", "current-progress": progress }]);
-            let reply = json!({ "return": jobs, "id": command["id"] });
+            let jobs = json!([{ "id": job, "status": "running", "current-progress": progress, "speed": speed }]);
+            let mut reply = json!({ "return": jobs, "id": command["id"] });
+            let wanted = &command["arguments"]["speed"];
+            if wanted.as_u64() == Some(0) && !has_refused {
+                has_refused = true;
+                reply = json!({ "error": { "class": "GenericError", "desc": "not now" }, "id": command["id"] });
+            } else if wanted.is_number() {
+                speed.clone_from(wanted);
+            }
             output.write_all(format!("{reply}\n").as_bytes()).await?;
         }
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_merge_that_was_held_goes_on_although_the_first_release_fails() {
+        let directory = tempfile::tempdir().unwrap();
+        let (socket, name) = (directory.path().join("monitor"), ShortName::new("root").unwrap());
+        let listener = UnixListener::bind(&socket).unwrap();
+        let monitor = tokio::spawn(serve_endless_job(listener, merge_job_id(&name)));
+        let patience = Duration::from_secs(20);
+        let location = plasmavmc_types::DiskLocation::Volume {
+            pool: "default".parse().unwrap(),
+            volume: "root".parse().unwrap(),
+        };
+        let chain = LayerChain {
+            qmp: crate::qmp::connect(&socket, patience).await.unwrap().qmp,
+            disk: Disk::new(name, location, 64),
+            volume: directory.path().join("root"),
+        };
+        chain.hold_merge(true).await.unwrap();
+        timeout(patience, chain.release_merge()).await.unwrap();
+        let jobs = chain.qmp.execute_io("query-block-jobs", json!({})).await.unwrap();
+        monitor.abort();
+        assert_eq!(jobs[0]["speed"], 0);
     }
 
     #[tokio::test]

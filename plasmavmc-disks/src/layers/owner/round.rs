@@ -493,7 +493,7 @@ impl<'a> Round<'a> {
                 if chain.hold_merge(true).await.is_ok() {
                     pacer.pace().await;
                 }
-                let _ = chain.hold_merge(false).await;
+                chain.release_merge().await;
             }
         }
     }
