@@ -19,6 +19,7 @@ pub mod seal;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use plasmavmc_types::{DiskTask, HostId, OperationId, ScrubReport, ShortName, VmId};
 
@@ -213,8 +214,8 @@ pub enum Action {
     /// Fetch the clusters with these checksums from another host, and write them into the layer. A cluster is
     /// *obsolete* if it stays damaged, and a layer with one of these tags has it too.
     Repair(LayerName, Checksums, Vec<String>),
-    /// The same, but a cluster that no host has gets the checksum of what can be read of it.
-    Accept(LayerName, Checksums),
+    /// The same, but a cluster between these offsets that no host has gets the checksum of what can be read of it.
+    Accept(LayerName, Checksums, Range<u64>),
     /// Check that no layer of the disks or of their snapshots is lost.
     CheckFiles,
     /// Store the progress of a scrub, or its result.

@@ -88,7 +88,11 @@ impl Scrubber {
             .take_if(|(layer, _)| files.iter().flat_map(DiskFiles::sealed).all(|(name, _)| name != *layer));
         let (layer, damaged) = self.repair.clone()?;
         if scrub::accepts_damage(input.view, input.vm, input.host) {
-            return Some(Action::Accept(layer, damaged));
+            // Users can accept only what they were told of. This scrub tells them of the rest.
+            let last = scrub::last_report(input.view, input.vm, input.host);
+            let told = last.and_then(|it| it.damaged_ranges.get(&layer.disk));
+            let (from, to) = told.copied().unwrap_or_default();
+            return Some(Action::Accept(layer, damaged, from..to));
         }
         let disk = files.iter().find(|disk| disk.name == layer.disk)?;
         let mut newer = disk.successors(&layer.tag, trusted);

@@ -162,17 +162,21 @@ fn overwritten_damage_counts_only_if_a_snapshot_reads_it_or_the_newer_data_is_no
 
 #[test]
 fn damage_is_accepted_only_on_request_once_it_was_reported_for_every_replica() {
-    for (work, damaged_hosts, accepts) in [
-        (DiskTask::AcceptDamage, &[1, 2][..], true),
-        (DiskTask::AcceptDamage, &[1], false),
-        (DiskTask::AcceptDamage, &[], false),
-        (DiskTask::Scrub, &[1, 2], false),
+    for (work, damaged_hosts, (told_disk, told_cluster), accepts) in [
+        (DiskTask::AcceptDamage, &[1, 2][..], ("root", 3), true),
+        (DiskTask::AcceptDamage, &[1, 2], ("root", 2), false),
+        (DiskTask::AcceptDamage, &[1, 2], ("data", 3), false),
+        (DiskTask::AcceptDamage, &[1], ("root", 3), false),
+        (DiskTask::AcceptDamage, &[], ("root", 3), false),
+        (DiskTask::Scrub, &[1, 2], ("root", 3), false),
     ] {
+        let from = told_cluster * CLUSTER_BYTES;
         let mut cluster = with_work(replicated(), OperationState::Running, work);
         let request = cluster.view.operations.keys().next().copied();
         let report = ScrubReport {
             replica: Some(ReplicaEpoch::FIRST),
             damaged_bytes: CLUSTER_BYTES,
+            damaged_ranges: [(name(told_disk), (from, from + CLUSTER_BYTES))].into(),
             ..ScrubReport::default()
         };
         change(&mut cluster, 1, |points| {
@@ -190,7 +194,7 @@ fn damage_is_accepted_only_on_request_once_it_was_reported_for_every_replica() {
             }),
             Action::Repair(..) | Action::Accept(..) => Outcome::Repaired {
                 clusters: 0,
-                accepted: u64::from(matches!(action, Action::Accept(..))),
+                accepted: u64::from(matches!(action, Action::Accept(.., told) if told.contains(&(3 * CLUSTER_BYTES)))),
                 obsolete: 0,
                 has_asked_all: true,
             },

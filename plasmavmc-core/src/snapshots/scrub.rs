@@ -38,8 +38,8 @@ pub fn requested_by(view: &ClusterView, vm: VmId) -> Option<OperationId> {
     request.filter(|id| disk_operations(view, vm).any(|(operation, _)| operation.id == *id))
 }
 
-/// Whether this host is to accept the damage that no other host can repair. Users can accept only what they were told
-/// of. Only the VM's host does it, and the other replicas are then rebuilt from that one.
+/// Whether this host is to accept the damage that no other host can repair. Only the VM's host does it, and the other
+/// replicas are then rebuilt from that one.
 pub(crate) fn accepts_damage(view: &ClusterView, vm: VmId, host: HostId) -> bool {
     let request = requested_by(view, vm);
     disk_operations(view, vm).any(|(it, work)| Some(it.id) == request && *work == DiskTask::AcceptDamage)

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -133,8 +134,8 @@ impl<'a> Round<'a> {
                 self.files = None;
                 self.report(problem.as_deref()).await?;
             }
-            Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer, false).await,
-            Action::Accept(layer, damaged) => return self.repair(layer, damaged, &[], true).await,
+            Action::Repair(layer, damaged, newer) => return self.repair(layer, damaged, newer, None).await,
+            Action::Accept(layer, damaged, told) => return self.repair(layer, damaged, &[], Some(told)).await,
             Action::Merge(merge) if merge.step != MergeStep::MoveChecksums => return self.continue_merge(merge).await,
             _ if !self.lock().await? => return Ok(Outcome::Interrupted),
             Action::Record(layer, urgency) => return self.record(layer, *urgency).await,
@@ -522,7 +523,7 @@ impl<'a> Round<'a> {
             disk: layer.disk.clone(),
             tag: found.below.clone(),
         };
-        let repaired = outcome_of(Box::pin(self.repair(&below, &found.damaged, &[], false)).await);
+        let repaired = outcome_of(Box::pin(self.repair(&below, &found.damaged, &[], None)).await);
         if disks::gives_up_repair(&repaired, urgency) {
             self.sealed(&layer.disk).await?.mark_lost(&found).await?;
         }
@@ -543,7 +544,7 @@ impl<'a> Round<'a> {
         layer: &LayerName,
         damaged: &Checksums,
         newer: &[String],
-        may_accept: bool,
+        acceptable: Option<&Range<u64>>,
     ) -> Result<Outcome, DisksError> {
         // The other host takes its lock for this, and may be asking this one at the same time.
         self.files = None;
@@ -553,7 +554,8 @@ impl<'a> Round<'a> {
         }
         let sealed = self.sealed(&layer.disk).await?;
         let (mut data, mut lost) = (fetched.clusters, Vec::from_iter(damaged.keys().copied()));
-        lost.retain(|cluster| may_accept && fetched.has_asked_all && !data.contains_key(cluster));
+        lost.retain(|cluster| acceptable.is_some_and(|it| it.contains(&(cluster * disks::CLUSTER_BYTES))));
+        lost.retain(|cluster| fetched.has_asked_all && !data.contains_key(cluster));
         let Some(salvaged) = self.unless_needed(Box::pin(sealed.salvage(&layer.tag, &lost))).await? else {
             return Ok(Outcome::Interrupted);
         };
