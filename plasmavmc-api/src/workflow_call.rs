@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::plans::RankedVm;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_proto::api;
 use plasmavmc_store::new_operation_id;
-use plasmavmc_types::{Task, Validator, VmId, Workflow};
+use plasmavmc_types::{OperationId, Task, Validator, VmId, Workflow};
 use prost::Message;
 use tonic::{Request, Response};
 
@@ -55,24 +56,7 @@ impl<T: Message> WorkflowCall<T> {
         plan: impl Fn(WorkflowBuilder<'_>, &ClusterView, &HeartbeatAges) -> Result<Workflow, ApiError> + Sync,
     ) -> RpcResult<api::Operation> {
         let backend = &self.backend;
-        let submitted = backend.engine.submit::<ApiError>(|view, heartbeat_ages, id| {
-            if let Some(first) = self.idempotency_key.previous_operation(view, &backend.scope)? {
-                return Ok((None, first));
-            }
-            let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), view, heartbeat_ages)?;
-            // A UPS may ask on every host.
-            let is_shutdown = |it: &Workflow| it.kind == plasmavmc_types::WorkflowKind::ClusterShutdown;
-            if is_shutdown(&workflow)
-                && let Some(open) = view
-                    .unfinished_operations()
-                    .find(|it| it.workflow().is_some_and(is_shutdown))
-            {
-                return Ok((None, open.id));
-            }
-            let write = backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?;
-            Ok((Some(self.idempotency_key.record(write, None, Some(id))), id))
-        });
-        let id = submitted.await?;
+        let id = submit_workflow(backend, &self.idempotency_key, &plan).await?;
         // Another user's request id must not reveal that user's operation.
         operations::get_cached(backend, id)?;
         if self.wait {
@@ -80,6 +64,32 @@ impl<T: Message> WorkflowCall<T> {
         }
         Ok(Response::new(operations::get_cached(backend, id)?))
     }
+}
+
+/// Returns the first operation if the request is repeated.
+pub async fn submit_workflow(
+    backend: &Backend,
+    key: &IdempotencyKey,
+    plan: &(impl Fn(WorkflowBuilder<'_>, &ClusterView, &HeartbeatAges) -> Result<Workflow, ApiError> + Sync),
+) -> Result<OperationId, ApiError> {
+    let submitted = backend.engine.submit::<ApiError>(|view, heartbeat_ages, id| {
+        if let Some(first) = key.previous_operation(view, &backend.scope)? {
+            return Ok((None, first));
+        }
+        let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), view, heartbeat_ages)?;
+        // A UPS may ask on every host.
+        let is_shutdown = |it: &Workflow| it.kind == plasmavmc_types::WorkflowKind::ClusterShutdown;
+        if is_shutdown(&workflow)
+            && let Some(open) = view
+                .unfinished_operations()
+                .find(|it| it.workflow().is_some_and(is_shutdown))
+        {
+            return Ok((None, open.id));
+        }
+        let write = backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?;
+        Ok((Some(key.record(write, None, Some(id))), id))
+    });
+    submitted.await
 }
 
 /// The VMs with these names and all of these labels that the caller sees.
@@ -112,4 +122,15 @@ pub fn select_vms<'a>(
         "do not match any VM".to_owned()
     });
     Ok(checks.into_result(selected)?)
+}
+
+/// A request in the form in which an item of a workflow stores it.
+pub fn encode_request(request: &impl Message) -> String {
+    BASE64_STANDARD.encode(request.encode_to_vec())
+}
+
+pub fn decode_request<T: Message + Default>(text: &str) -> Result<T, ApiError> {
+    let bytes = BASE64_STANDARD.decode(text).ok();
+    let request = bytes.and_then(|bytes| T::decode(bytes.as_slice()).ok());
+    request.ok_or_else(|| ApiError::Internal("failed to decode a stored request".to_owned()))
 }

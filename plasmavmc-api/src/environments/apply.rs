@@ -4,7 +4,8 @@
 //!   plan -> {operation, what the environment will have created} -> changes, each after those that it needs
 //!        -> deletions, if all have succeeded -> {the end of the operation, what the environment has}
 //! ```
-//! If this server dies, the operation ends as failed, and applying the environment again does the rest.
+//! If this server dies, the operation ends as failed, and applying the environment again does the rest. No other host
+//! continues it, because a plan can be larger than a record of the store. A change that must not end halfway is a workflow.
 //!
 //! Before the first change, the record of the environment names everything that will be created, with the ids of the
 //! VMs. So `prune` never misses an object, and never deletes a VM that somebody else has created under the same name.

@@ -1,6 +1,5 @@
 //! CreateVm with an image that the cluster does not have: a workflow pulls it and then creates the VM.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
@@ -8,13 +7,13 @@ use plasmavmc_store::new_operation_id;
 use plasmavmc_types::{
     Image, ImageName, OperationKind, PoolName, Role, Task, VmId, WorkAction, Workflow, WorkflowKind,
 };
-use prost::Message;
 use uuid::Uuid;
 
 use super::create::{VmCreation, add_scope_label};
 use super::{create, read, wait_for_bridges};
 use crate::caller::Caller;
 use crate::operations::wait_for_success;
+use crate::workflow_call::encode_request;
 use crate::{ApiError, Backend, Member, images};
 
 pub async fn pull_and_create_vm(
@@ -122,18 +121,9 @@ fn plan_workflow(
     }
     let create = WorkAction::CreateVm {
         vm,
-        request: BASE64_STANDARD.encode(request.encode_to_vec()),
+        request: encode_request(request),
     };
     let operation = items.add_next_stage(&request.name, create).id;
     items.add_next_stage(&request.name, WorkAction::Await { operation });
     items.build(WorkflowKind::Lifecycle(OperationKind::Create), &request.name, 1)
-}
-
-/// Reads the request of a [`WorkAction::CreateVm`].
-pub fn decode_create_request(text: &str) -> Result<api::CreateVmRequest, ApiError> {
-    let request = BASE64_STANDARD
-        .decode(text)
-        .ok()
-        .and_then(|bytes| Message::decode(bytes.as_slice()).ok());
-    request.ok_or_else(|| ApiError::Internal("failed to decode a stored request".to_owned()))
 }

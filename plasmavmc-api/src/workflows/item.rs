@@ -5,6 +5,7 @@ use std::time::Duration;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::{cancel, workflow};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
+use plasmavmc_core::vms::visible::is_off;
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation, Transaction, failpoint, task};
@@ -15,13 +16,17 @@ use plasmavmc_types::{
 use tokio::time::{Instant, sleep};
 
 use super::{guests, patch, upgrade};
+use crate::caller::Caller;
 use crate::one_line::one_line;
 use crate::vms::action::VmActionRequest;
 use crate::vms::create::VmCreation;
-use crate::vms::{action, auto_pull, clone};
+use crate::vms::{action, clone, update};
+use crate::workflow_call::decode_request;
 use crate::{ApiError, Backend, Member, images};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an update waits for the report that its VM is off, and then for the store.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an item is repeated after a transient error.
 const MAX_RETRIES: u32 = 60;
 
@@ -125,9 +130,8 @@ impl<'a> ItemContext<'a> {
             } => self.copy_disk(*vm, *generation, disk, snapshot.as_ref()).await,
             WorkAction::CreateSnapshot { vm, snapshot } => self.snapshot_for_clone(*vm, snapshot).await,
             WorkAction::DeleteSnapshot { vm, operation } => self.delete_snapshot(*vm, *operation).await,
-            WorkAction::CreateVm { vm, request } => {
-                self.create_vm(*vm, |_| auto_pull::decode_create_request(request)).await
-            }
+            WorkAction::CreateVm { vm, request } => self.create_vm(*vm, |_| decode_request(request)).await,
+            WorkAction::UpdateVm { vm, request } => self.run_interruptible(self.update_stopped_vm(*vm, request)).await,
             WorkAction::CloneVm {
                 vm,
                 source,
@@ -388,6 +392,22 @@ impl<'a> ItemContext<'a> {
         })
         .await?;
         Ok("created".to_owned())
+    }
+
+    async fn update_stopped_vm(&self, vm: VmId, request: &str) -> Result<String, ApiError> {
+        let stopped = |view: &ClusterView| view.vms.get(&vm).is_none_or(is_off).then_some(());
+        // If it is still not off, the change is refused.
+        drop(tokio::time::timeout(UPDATE_TIMEOUT, self.backend.wait_for(stopped)).await);
+        let request = api::UpdateVmRequest {
+            request_id: self.record.id.to_string(),
+            ..decode_request(request)?
+        };
+        let caller = Caller {
+            role: self.role,
+            ..Caller::admin_with_timeout(UPDATE_TIMEOUT)
+        };
+        update::update(&self.backend, request, caller).await?;
+        Ok("updated".to_owned())
     }
 
     fn clone_request(

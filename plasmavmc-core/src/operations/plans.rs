@@ -142,6 +142,22 @@ pub fn cold_migration_workflow(
     items.build(WorkflowKind::Lifecycle(OperationKind::Migrate), name, 1)
 }
 
+/// Stops a VM, changes it, and starts it again, also if the change is refused.
+pub fn offline_update_workflow(
+    mut items: WorkflowBuilder<'_>,
+    view: &ClusterView,
+    vm: VmId,
+    request: String,
+    force: bool,
+) -> Workflow {
+    let name = view.vm_name(vm);
+    let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s: 0 };
+    items.add_next_stage(&name, lifecycle(OperationKind::Stop { force }));
+    items.add_next_stage(&name, WorkAction::UpdateVm { vm, request });
+    items.add_next_stage(&name, lifecycle(OperationKind::Start)).is_cleanup = true;
+    items.build(WorkflowKind::Update, name, 1)
+}
+
 pub fn balance_workflow(
     mut items: WorkflowBuilder<'_>,
     view: &ClusterView,

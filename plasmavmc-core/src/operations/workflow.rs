@@ -349,8 +349,8 @@ pub fn is_stopped_by_others(view: &ClusterView, operation: &Operation, vm: VmId)
     })
 }
 
-/// The VMs whose newest stop belongs to a cold migration or a hand-over and has not succeeded, each with that stop. Nobody wants these
-/// VMs off, so they start again if their guests power off late.
+/// The VMs whose newest stop belongs to a cold migration, a hand-over or an update and has not succeeded, each with that stop.
+/// Nobody wants these VMs off, so they start again if their guests power off late.
 pub(crate) fn cold_migration_stops(view: &ClusterView) -> BTreeMap<VmId, OperationId> {
     let all = || view.operations.values().map(|stored| &stored.value);
     let stopped_vm = |operation: &Operation| match operation.as_lifecycle() {
@@ -365,7 +365,7 @@ pub(crate) fn cold_migration_stops(view: &ClusterView) -> BTreeMap<VmId, Operati
         .filter(|workflow| {
             matches!(
                 workflow.kind,
-                WorkflowKind::Lifecycle(OperationKind::Migrate) | WorkflowKind::HandOver
+                WorkflowKind::Lifecycle(OperationKind::Migrate) | WorkflowKind::HandOver | WorkflowKind::Update
             )
         })
         .flat_map(|workflow| &workflow.items)
@@ -448,7 +448,7 @@ pub(super) fn finalize_workflow(view: &ClusterView, workflow: &mut Workflow, now
             item.state = OperationState::Cancelled;
         }
         // It is large, and may contain secrets for cloud-init.
-        if let WorkAction::CreateVm { request, .. } = &mut item.action {
+        if let WorkAction::CreateVm { request, .. } | WorkAction::UpdateVm { request, .. } = &mut item.action {
             request.clear();
         }
     }

@@ -23,6 +23,8 @@ pub struct Workflow {
 pub enum WorkflowKind {
     Lifecycle(OperationKind),
     Clone,
+    /// Of a VM that has to be off for it.
+    Update,
     Balance,
     Patch,
     Upgrade,
@@ -42,6 +44,7 @@ impl WorkflowKind {
         match self {
             Self::Lifecycle(kind) => kind.as_str(),
             Self::Clone => "clone",
+            Self::Update => "update",
             Self::Balance => "balance",
             Self::Patch => "patch",
             Self::Upgrade => "upgrade",
@@ -129,6 +132,11 @@ pub enum WorkAction {
         vm: VmId,
         request: String,
     },
+    /// `request` is an `UpdateVmRequest` of the API, in base64.
+    UpdateVm {
+        vm: VmId,
+        request: String,
+    },
     CloneVm {
         vm: VmId,
         source: VmId,
@@ -172,6 +180,7 @@ impl WorkAction {
             Self::CreateSnapshot { .. } => "snapshot",
             Self::DeleteSnapshot { .. } => "delete snapshot",
             Self::CreateVm { .. } | Self::CloneVm { .. } => "create",
+            Self::UpdateVm { .. } => "update",
             Self::Await { .. } => "start",
             Self::Probe { .. } => "check",
             Self::Patch(_) => "patch",
@@ -193,6 +202,7 @@ impl WorkAction {
             | Self::CreateSnapshot { vm, .. }
             | Self::DeleteSnapshot { vm, .. }
             | Self::CreateVm { vm, .. }
+            | Self::UpdateVm { vm, .. }
             | Self::CloneVm { vm, .. }
             | Self::Probe { vm, .. }
             | Self::Patch(GuestPatch { vm, .. }) => Some(*vm),

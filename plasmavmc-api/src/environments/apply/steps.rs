@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use chainfire::kv::KvError;
+use plasmavmc_core::admission::check_generation;
 use plasmavmc_core::environments::plan::{PowerChange, VmDeletion};
 use plasmavmc_core::environments::vm_start_failure;
-use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::visible::is_off;
+use plasmavmc_core::operations::plans::offline_update_workflow;
+use plasmavmc_core::operations::workflow::WorkflowBuilder;
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::{boot, visible};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::UpdateVmRequest;
@@ -25,6 +27,7 @@ use crate::error::ApiError;
 use crate::requests::IdempotencyKey;
 use crate::vms::action::{VmActionRequest, run_action};
 use crate::vms::{create, update};
+use crate::workflow_call::{encode_request, submit_workflow};
 use crate::{devices, images, networks, pools};
 
 /// How long a call is retried while there is no quorum or its outcome is unknown.
@@ -159,35 +162,47 @@ impl ApplyRun {
         self.progress.mark_created(index);
         let start = VmActionRequest::for_vm(changed.id, OperationKind::Start);
         match changed.power {
-            PowerChange::Unchanged => self
-                .update_spec(index, changed, changed.generation)
-                .await
-                .map(|()| String::new()),
+            PowerChange::Unchanged => self.update_spec(index, changed).await.map(|()| String::new()),
             PowerChange::Start => {
-                self.update_spec(index, changed, changed.generation).await?;
+                self.update_spec(index, changed).await?;
                 self.run_vm_action(index, start).await
             }
             PowerChange::Restart => {
-                self.update_spec(index, changed, changed.generation).await?;
+                self.update_spec(index, changed).await?;
                 self.wait_for_dependencies(index, changed.id).await?;
-                self.stop_or_restart(index, changed.id, 0, |force| OperationKind::Restart { force })
+                self.stop_or_restart(index, changed.id, |force| OperationKind::Restart { force })
                     .await
             }
             PowerChange::StopUpdateStart => {
                 self.wait_for_dependencies(index, changed.id).await?;
-                self.stop_or_restart(index, changed.id, changed.generation, |force| OperationKind::Stop {
-                    force,
-                })
-                .await?;
-                let stopped = |view: &ClusterView| view.vms.get(&changed.id).is_none_or(is_off).then_some(());
-                // If it is still not off, the change is refused.
-                drop(timeout(CALL_TIMEOUT, self.backend.wait_for(stopped)).await);
-                let written = self.update_spec(index, changed, 0).await;
-                // Also if the change was refused: it ran before.
-                let started = self.run_vm_action(index, start).await;
-                written.and(started)
+                match self.update_offline(index, changed, false).await {
+                    Err(status) if self.force && is_shutdown_failure(&status) => {
+                        self.update_offline(index, changed, true).await
+                    }
+                    ended => ended,
+                }
             }
         }
+    }
+
+    /// It is a workflow of its own, so that the VM does not stay off if this server dies or the apply is cancelled.
+    async fn update_offline(&self, index: usize, changed: &UpdateVmAction, force: bool) -> Result<String, Status> {
+        let call = if force { "force" } else { "update" };
+        let key = IdempotencyKey::new("update", &self.request_id(index, call), &())?;
+        let request = encode_request(&UpdateVmRequest {
+            id: changed.id.to_string(),
+            spec: changed.desired.clone(),
+            ..Default::default()
+        });
+        let plan = |items: WorkflowBuilder<'_>, view: &ClusterView, _: &HeartbeatAges| {
+            // The first attempt has made a new generation.
+            if let Some(record) = view.vm_record(changed.id).filter(|_| !force) {
+                check_generation(record, changed.generation)?;
+            }
+            Ok(offline_update_workflow(items, view, changed.id, request.clone(), force))
+        };
+        let id = self.with_retry(|| submit_workflow(&self.backend, &key, &plan)).await?;
+        self.wait_for_operation(index, id).await
     }
 
     /// Waits until a running VM's dependencies are met, so that it is not stopped only to wait for them.
@@ -208,14 +223,14 @@ impl ApplyRun {
         Ok(())
     }
 
-    async fn update_spec(&self, index: usize, changed: &UpdateVmAction, generation: u64) -> Result<(), Status> {
+    async fn update_spec(&self, index: usize, changed: &UpdateVmAction) -> Result<(), Status> {
         let Some(desired) = &changed.desired else {
             return Ok(());
         };
         let request = UpdateVmRequest {
             id: changed.id.to_string(),
             spec: Some(desired.clone()),
-            generation,
+            generation: changed.generation,
             request_id: self.request_id(index, "update"),
             ..Default::default()
         };
@@ -225,15 +240,8 @@ impl ApplyRun {
 
     /// Stops or restarts a VM gracefully. If the guest is unreachable or does not power off, uses force where that is
     /// allowed.
-    async fn stop_or_restart(
-        &self,
-        index: usize,
-        vm: VmId,
-        generation: u64,
-        kind: fn(bool) -> OperationKind,
-    ) -> Result<String, Status> {
-        let mut order = VmActionRequest::for_vm(vm, kind(false));
-        order.generation = generation;
+    async fn stop_or_restart(&self, index: usize, vm: VmId, kind: fn(bool) -> OperationKind) -> Result<String, Status> {
+        let order = VmActionRequest::for_vm(vm, kind(false));
         match self.run_vm_action(index, order).await {
             Err(status) if self.force && is_shutdown_failure(&status) => {
                 self.run_vm_action(index, VmActionRequest::for_vm(vm, kind(true))).await
@@ -245,7 +253,7 @@ impl ApplyRun {
     /// Deletes a VM, also if it runs. If its disks are kept, its guest powers off first.
     async fn delete_vm(&self, index: usize, deletion: &VmDeletion) -> Result<String, Status> {
         if deletion.shuts_down_first {
-            self.stop_or_restart(index, deletion.id, 0, |force| OperationKind::Stop { force })
+            self.stop_or_restart(index, deletion.id, |force| OperationKind::Stop { force })
                 .await?;
         }
         let mut order = VmActionRequest::for_vm(deletion.id, OperationKind::Delete);

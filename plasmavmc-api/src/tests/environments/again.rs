@@ -2,7 +2,7 @@
 
 use plasmavmc_core::stored::KeptDisks;
 use plasmavmc_core::vms::conditions::RESTART_REQUIRED;
-use plasmavmc_types::{Condition, ObservedState, ShortName, VmName, VmStatusFields};
+use plasmavmc_types::{Condition, ShortName, VmName, VmStatusFields};
 
 use super::*;
 
@@ -101,17 +101,13 @@ async fn a_running_vm_is_stopped_for_another_address_only_if_allowed() {
     request.restart = true;
     let shown = plan(backend, &request).await.unwrap().changes.remove(0);
     assert_eq!((shown.needs.as_str(), shown.restarts), ("", true));
-    assert_eq!(done(backend, &request).await, ["update vm web"]);
-    let (state, address) = cluster.cache.read(|view| {
-        let vm = view.vms.values().next().unwrap();
-        let address = vm.record.as_ref().unwrap().value.spec().nics[0].address;
-        (vm.current_status().unwrap().value.state.clone(), address.unwrap())
-    });
-    assert_eq!(
-        (state, address.to_string().as_str()),
-        (ObservedState::Running, "10.90.1.20")
-    );
-    assert_eq!(done(backend, &request).await.len(), 0);
+    // Only real servers run workflows.
+    let _progress = begun(backend, &Arc::default(), &request).await.unwrap();
+    let stored = backend.wait_for(|view| view.unfinished_operations().find_map(|it| it.workflow().cloned()));
+    let stored = tokio::time::timeout(std::time::Duration::from_secs(60), stored).await;
+    let items = stored.unwrap().unwrap().items;
+    let verbs = Vec::from_iter(items.iter().map(|item| (item.action.verb(), item.is_cleanup)));
+    assert_eq!(verbs, [("stop", false), ("update", false), ("start", true)]);
 }
 
 #[tokio::test(start_paused = true)]

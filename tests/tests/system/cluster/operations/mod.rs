@@ -95,3 +95,23 @@ fn grpcurl_pulls_and_creates_clones_and_patches_with_one_call_each() {
             .map(drop)
     });
 }
+
+#[test]
+fn a_vm_that_apply_has_stopped_for_another_address_starts_although_the_server_dies() {
+    with_hosts(1, async |cluster| {
+        let steps = "for host in 20 21 22; do
+                nic=\"{named: private, address: 10.90.1.$host}\"
+                echo \"{environment: shop, vms: {web: {vcpus: 1, memory_mb: 64, nics: {net0: $nic}}}}\" >$host.yaml
+            done
+            plasmavmc apply --yes -f 20.yaml; plasmavmc apply --yes --restart --force -f 21.yaml
+            is running web; says 10.90.1.21 plasmavmc vm get web";
+        run(&cluster, 0, steps).await?;
+        let dies = [("PLASMAVMC_FAILPOINT", "update-after:1")];
+        cluster.restart_server(0, &dies).await?;
+        let steps = "if plasmavmc apply --yes --restart --force -f 22.yaml; then exit 1; fi";
+        run(&cluster, 0, steps).await?;
+        cluster.restart_server(0, &[]).await?;
+        let steps = "soon idle; is running web; says 'nothing to do' plasmavmc apply --yes -f 22.yaml";
+        run(&cluster, 0, steps).await.map(drop)
+    });
+}
