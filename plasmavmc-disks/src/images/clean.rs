@@ -170,13 +170,16 @@ fn vms_with_files(directory: &Path) -> io::Result<BTreeSet<VmId>> {
     Ok(found)
 }
 
-/// Removes nothing if a file was written after the deletion: it belongs to a restore, or a person has put it there.
+/// Removes nothing if a file was created after the deletion: it belongs to a restore, or a person has put it there. A later
+/// write proves nothing, because a host that was cut off goes on keeping its replica.
 fn remove_deleted_vm(directory: &Path, vm: VmId, deleted_at_ms: u64) -> io::Result<()> {
     let mut files = Vec::new();
     for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         if is_file_of_vm(&entry.file_name().to_string_lossy(), vm) {
-            if entry.metadata()?.modified()? > UNIX_EPOCH + Duration::from_millis(deleted_at_ms) {
+            let found = entry.metadata()?;
+            // Not every file system knows when a file was created.
+            if found.created().or_else(|_| found.modified())? > UNIX_EPOCH + Duration::from_millis(deleted_at_ms) {
                 return Ok(());
             }
             files.push(entry.path());
@@ -298,16 +301,19 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_a_deleted_vm_go_unless_one_was_written_after_the_deletion() {
+    fn the_files_of_a_deleted_vm_go_unless_one_was_created_after_the_deletion() {
         let pool = tempfile::tempdir().unwrap();
         let [deleted, other] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
-        for (name, vm, written_s) in [("root", deleted, 1), ("data", deleted, 3), ("root", other, 1)] {
+        let now = UNIX_EPOCH.elapsed().unwrap();
+        for (name, vm) in [("root", deleted), ("data", deleted), ("root", other)] {
             let file = std::fs::File::create(pool.path().join(format!("{name}.{vm}"))).unwrap();
-            file.set_modified(UNIX_EPOCH + Duration::from_secs(written_s)).unwrap();
+            if file.metadata().unwrap().created().is_ok() {
+                file.set_modified(UNIX_EPOCH + 2 * now).unwrap();
+            }
         }
-        remove_deleted_vm(pool.path(), deleted, 2000).unwrap();
+        remove_deleted_vm(pool.path(), deleted, (now.as_secs() - 3600) * 1000).unwrap();
         assert_eq!(pool.path().read_dir().unwrap().count(), 3);
-        remove_deleted_vm(pool.path(), deleted, 4000).unwrap();
+        remove_deleted_vm(pool.path(), deleted, (now.as_secs() + 3600) * 1000).unwrap();
         assert_eq!(vms_with_files(pool.path()).unwrap(), BTreeSet::from([other]));
     }
 
