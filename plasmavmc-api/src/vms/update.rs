@@ -3,7 +3,7 @@
 use plasmavmc_core::access::scope::find_referenced_vm;
 use plasmavmc_core::admission::{AdmissionError, check_generation};
 use plasmavmc_core::backups;
-use plasmavmc_core::operations::workflow::check_not_being_cloned;
+use plasmavmc_core::operations::workflow::{check_no_pending_update, check_not_being_cloned};
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::vms::devices::SpecDiff;
 use plasmavmc_proto::api;
@@ -220,6 +220,7 @@ fn next_spec(
     let spec = admitter.admit_update(view, &visible, &record.value, &spec)?;
     if spec != *record.value.spec() {
         check_not_being_cloned(view, id)?;
+        check_no_pending_update(view, id, &request.request_id)?;
     }
     Ok((record, spec))
 }

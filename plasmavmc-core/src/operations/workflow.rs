@@ -111,7 +111,7 @@ fn conflicts(one: &Workflow, other: &Workflow) -> bool {
     let locked = |workflow: &Workflow| -> BTreeSet<VmId> {
         let locks_vm = |item: &&WorkItem| match &item.action {
             WorkAction::Patch(patch) => !patch.is_dry_run && !item.state.is_finished(),
-            WorkAction::Site(..) => true,
+            WorkAction::Site(..) | WorkAction::UpdateVm { .. } => true,
             action => matches!(action, WorkAction::Migrate { is_cold: true, .. }),
         };
         let items = workflow.items.iter().filter(locks_vm);
@@ -182,7 +182,7 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
                 error.message = format!("{error}; the cleanup also {cleanup}");
             }
             if error.is(Reason::GuestDidNotPowerOff) && items.iter().any(|item| item.is_cleanup) {
-                error.message += ". If it powers off within a day, it is started again on its old host";
+                error.message += ". If it powers off within a day, it is started again as it was";
             }
             WorkflowDecision::End(Err(error))
         }
@@ -392,6 +392,7 @@ pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> 
                 | WorkflowKind::Drill
                 | WorkflowKind::Patch
                 | WorkflowKind::Clone
+                | WorkflowKind::Update
                 | WorkflowKind::Lifecycle(OperationKind::Migrate)
         );
     match view.get(&Key::CONFIG).filter(|_| can_conflict) {
@@ -435,6 +436,24 @@ pub fn check_not_being_cloned(view: &ClusterView, vm: VmId) -> Result<(), Reject
     };
     let message = format!(
         "VM {} is being cloned (operation {}), and the clones would get this change: wait for that, or cancel it",
+        view.vm_name(vm),
+        by.id
+    );
+    Err(rejection(Reason::OperationInProgress, message).blocked_by(by.id))
+}
+
+/// Refuses to change the settings of a VM that a workflow is about to replace, except for the request of that item.
+pub fn check_no_pending_update(view: &ClusterView, vm: VmId, request_id: &str) -> Result<(), Rejection> {
+    let replaces = |item: &WorkItem| {
+        matches!(item.action, WorkAction::UpdateVm { vm: of, .. } if of == vm)
+            && !item.state.is_finished()
+            && item.id.to_string() != request_id
+    };
+    let Some((by, _)) = unfinished_items(view).find(|(_, item)| replaces(item)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "VM {} is being stopped for another change (operation {}): wait for that, or cancel it",
         view.vm_name(vm),
         by.id
     );

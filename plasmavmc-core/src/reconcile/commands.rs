@@ -296,7 +296,8 @@ fn graceful_stop_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -
     }
     let mut change = placed.advance_operation(operation, OperationState::Running, "the guest is powering off");
     if placed.context.vm.cold_migration_stop == Some(operation.value.id) {
-        let text = "the guest was asked to power off for a cold migration, and is started again if it does";
+        let text =
+            "the guest was asked to power off for a migration or a change, and is started again as it was if it does";
         let marked =
             placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::POWERING_OFF, text));
         if let Some(marked) = marked {

@@ -72,6 +72,7 @@ const TASKS: Record<string, string> = {
   prune: 'Delete old backups',
   pull: 'Add image',
   stop: 'Shut down',
+  update: 'Change settings',
 };
 
 export function taskName({ kind, image, parameters }: Pick<Operation, 'kind'> & Partial<Operation>): string {

@@ -296,7 +296,9 @@ impl ApplyRun {
                 OperationState::Done => return Ok(stored.value.step),
                 OperationState::Failed(_) | OperationState::Cancelled => {
                     let mut ended = stored.value;
-                    let why = self.backend.read_view(|view| vm_start_failure(view, ended.vm()?));
+                    let why = self
+                        .backend
+                        .read_view(|view| vm_start_failure(view, ended.task.vms().next()?.0));
                     if let (OperationState::Failed(error), Some(why)) = (&mut ended.state, why)
                         && !error.message.contains(&why)
                     {
@@ -326,6 +328,10 @@ impl ApplyRun {
     fn report_wait_reason(&self, index: usize, id: OperationId) {
         let reason = self.backend.read_with_heartbeats(|view, heartbeat_ages| {
             let operation = &view.operations.get(&id)?.value;
+            // The step of a workflow is that of an earlier item if the current one has none.
+            let items = operation.workflow().into_iter().flat_map(|it| &it.items);
+            let mut children = items.filter_map(|item| Some(&view.operations.get(&item.id)?.value));
+            let operation = children.find(|child| !child.is_finished()).unwrap_or(operation);
             let is_silent = operation.step.is_empty() && !operation.is_finished();
             operation
                 .vm()

@@ -108,6 +108,10 @@ async fn a_running_vm_is_stopped_for_another_address_only_if_allowed() {
     let items = stored.unwrap().unwrap().items;
     let verbs = Vec::from_iter(items.iter().map(|item| (item.action.verb(), item.is_cleanup)));
     assert_eq!(verbs, [("stop", false), ("update", false), ("start", true)]);
+    // The VM still matches the first files, but not for long.
+    let refused = plan(backend, &shop([web("blue", "")])).await;
+    let why = "is being stopped for another change";
+    check(refused, Code::Aborted, "OPERATION_IN_PROGRESS", why);
 }
 
 #[tokio::test(start_paused = true)]

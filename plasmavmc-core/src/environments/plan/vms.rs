@@ -431,6 +431,8 @@ impl EnvironmentPlanner<'_> {
         update: PlannedUpdate,
         mut prerequisites: Vec<Prerequisite>,
     ) -> Result<(), AdmissionError> {
+        // Also if the VM is as declared: that operation is about to change it.
+        crate::operations::workflow::check_no_pending_update(&self.draft, vm.id, "")?;
         let power_plan = self.plan_power(vm, &update);
         let (record, old) = (&update.before.value, update.before.value.spec());
         let is_changed = *old != update.spec;
