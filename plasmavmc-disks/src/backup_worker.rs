@@ -224,25 +224,32 @@ impl BackupWorker {
 
 /// Takes the room back that a worker was to leave for the server's own data. Runs until it is dropped.
 pub(crate) async fn limit_cache(cache: &Path) {
+    let mut has_failed = false;
     loop {
-        if let Err(error) = empty_cache_if_short(cache, CACHE_KEEP_FREE_BYTES / 2).await {
-            // The next round tries again, and a full disk fails what needs it.
+        // A cache that cannot be emptied must not end every later backup.
+        let emptied = empty_cache_if_short(cache, CACHE_KEEP_FREE_BYTES / 2, !has_failed).await;
+        // The next round tries again, and a full disk fails what needs it.
+        if let (Err(error), false) = (&emptied, has_failed) {
             tracing::warn!(%error, "failed to limit the cache of the backups");
         }
+        has_failed = emptied.is_err();
         sleep_until(next_tick(CACHE_CHECK_INTERVAL)).await;
     }
 }
 
 /// It goes by the free room, because the size of the cache would not include files that are removed but still open.
-async fn empty_cache_if_short(cache: &Path, min_room: u64) -> io::Result<()> {
+async fn empty_cache_if_short(cache: &Path, min_room: u64, ends_workers: bool) -> io::Result<()> {
     let is_due = pool_fs::run(cache, move |cache| {
         Ok(pool_fs::room(&cache)? < min_room && pool_fs::read_dir(&cache)?.next().is_some())
     });
     if pool_fs::if_exists(is_due.await)? != Some(true) {
         return Ok(());
     }
-    tracing::warn!(cache = %cache.display(), "the disk is nearly full: ending the backup workers, and emptying their cache");
-    let killed = cgroups::kill_backup_workers();
+    let mut killed = Ok(());
+    if ends_workers {
+        tracing::warn!(cache = %cache.display(), "the disk is nearly full: ending the backup workers, and emptying their cache");
+        killed = cgroups::kill_backup_workers();
+    }
     // A worker chooses the depth of the tree, and `pool_fs` refuses a deep one.
     let mut find = Command::new("find");
     find.arg("-H").arg(cache).args(["-xdev", "-mindepth", "1", "-delete"]);
@@ -381,11 +388,11 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let deep = cache.path().join("level/".repeat(100));
         std::fs::create_dir_all(&deep).unwrap();
-        empty_cache_if_short(cache.path(), 1).await.unwrap();
+        empty_cache_if_short(cache.path(), 1, true).await.unwrap();
         assert!(deep.exists());
-        empty_cache_if_short(cache.path(), u64::MAX).await.unwrap();
+        empty_cache_if_short(cache.path(), u64::MAX, true).await.unwrap();
         assert_eq!(std::fs::read_dir(cache.path()).unwrap().count(), 0);
-        empty_cache_if_short(&deep, u64::MAX).await.unwrap();
+        empty_cache_if_short(&deep, u64::MAX, true).await.unwrap();
     }
 
     #[tokio::test]
