@@ -5,11 +5,12 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::Resource;
+use rustix::process::{Resource, Signal};
 use tokio::io::BufReader;
 use tokio::process::Child;
 
@@ -47,7 +48,10 @@ pub(crate) enum ProgramError {
     TimedOut { program: PathBuf, timeout: Duration },
     #[error("{} printed too much: {source}", program.display())]
     OutputTooLong { program: PathBuf, source: io::Error },
-    /// The program exited with an error.
+    /// That says nothing about the files that it was reading.
+    #[error("{} was killed, perhaps because the host was short of memory", program.display())]
+    Killed { program: PathBuf },
+    /// The program exited with an error, or crashed.
     #[error("{message}")]
     Failed { message: String },
 }
@@ -113,8 +117,20 @@ pub(crate) async fn run(
         }),
         Ok(Err(source)) => Err(start_error(source)),
         Ok(Ok((status, output, _))) if status.success() => Ok(output),
+        Ok(Ok((status, ..))) if was_killed(status) => Err(ProgramError::Killed {
+            program: program.to_owned(),
+        }),
+        Ok(Ok((status, _, message))) if message.is_empty() => Err(ProgramError::Failed {
+            message: format!("{} ended with {status}", program.display()),
+        }),
         Ok(Ok((_, _, message))) => Err(ProgramError::Failed { message }),
     }
+}
+
+fn was_killed(status: ExitStatus) -> bool {
+    [Signal::KILL, Signal::TERM]
+        .iter()
+        .any(|it| status.signal() == Some(it.as_raw()))
 }
 
 /// Returns how the program ended, its output, and its error message.
@@ -143,6 +159,14 @@ mod tests {
         assert!(matches!(failed, Err(ProgramError::Failed { message }) if message == "b"));
         let missing = run(Tool::job("/nonexistent/qemu-img"), ["info"], ProcessLimits::SHORT_RUN).await;
         assert!(matches!(missing, Err(ProgramError::Missing { .. })));
+    }
+
+    #[tokio::test]
+    async fn a_program_that_is_killed_has_found_no_fault_and_one_that_crashes_says_so() {
+        let killed = shell("kill -KILL $$", ProcessLimits::SHORT_RUN).await;
+        assert!(matches!(killed, Err(ProgramError::Killed { .. })), "{killed:?}");
+        let crashed = shell("kill -ABRT $$", ProcessLimits::SHORT_RUN).await;
+        assert!(matches!(crashed, Err(ProgramError::Failed { message }) if message.contains("SIGABRT")));
     }
 
     #[tokio::test]

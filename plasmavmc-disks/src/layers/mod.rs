@@ -127,9 +127,10 @@ impl DisksError {
             Self::Io(error) | Self::Layers(LayerError::Io(error)) => {
                 matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
             }
-            Self::Content(ReplicaError::Refused(refused)) => {
-                !matches!(refused.reason, PreflightReason::StorageHangs { .. })
-            }
+            Self::Content(ReplicaError::Refused(refused)) => !matches!(
+                refused.reason,
+                PreflightReason::StorageHangs { .. } | PreflightReason::ProgramFailed { .. }
+            ),
             _ => false,
         }
     }
