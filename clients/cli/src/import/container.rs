@@ -9,7 +9,6 @@
 use std::cell::Cell;
 
 use plasmavmc_proto::api;
-use plasmavmc_proto::api::connect_request::Target;
 
 use super::proxmox::restart_source;
 use super::proxmox_host::ProxmoxVm;
@@ -20,7 +19,7 @@ use crate::convert::{ContainerImport, prepare_container};
 use crate::failure::{ExitKind, Failure};
 use crate::parse::DiskArg;
 use crate::progress::{ProgressLine, run_until_ctrl_c, wait_for_operation, wait_silently};
-use crate::vms::{confirm, create_and_start, fetch_vm, open_tunnel, relay, wait_for_milestone};
+use crate::vms::{confirm, create_and_start, fetch_vm, open_tunnel_when_listening, relay, wait_for_milestone};
 
 const SCRIPT: &str = include_str!("container.sh");
 /// Where the script receives the archive.
@@ -272,7 +271,7 @@ async fn copy_files(context: &Context, source: &ProxmoxVm, vm: &str, plan: &Cont
         ))
     };
     let send = async {
-        let tunnel = open_tunnel(&context.client, vm, Target::Port(PORT.into())).await?;
+        let tunnel = open_tunnel_when_listening(&context.client, vm, PORT).await?;
         let (mut dump, archive) = source.dump_container()?;
         let (mut line, mut sent) = (ProgressLine::new(&context.screen), 0);
         let archive = tokio_util::io::InspectReader::new(archive, |data| {

@@ -33,7 +33,7 @@ pub use file::read as read_text;
 pub use guest::{choose_ssh_keys, key_comment, keys_from_arg};
 pub use inspect::{all_vms, fetch_vm, list_pages, with_similar_name};
 pub use milestone::wait_for_milestone;
-pub use proxy::{open_tunnel, relay};
+pub use proxy::{open_tunnel_when_listening, relay};
 pub use snapshots::take_before_change as snapshot_before;
 pub use ssh::{shell_quote, shell_quote_if_needed};
 

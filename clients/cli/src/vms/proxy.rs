@@ -74,7 +74,7 @@ async fn connect_with_retry(context: &Context, args: &ProxyArgs) -> Result<Guest
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
-        let is_transient = matches!(failure.exit_kind(), ExitKind::Refused | ExitKind::TimedOut);
+        let is_transient = is_transient(&failure);
         booting = boot_timeout(context, &args.vm)
             .await
             .map(|limit| (limit, Instant::now()))
@@ -95,6 +95,21 @@ async fn connect_with_retry(context: &Context, args: &ProxyArgs) -> Result<Guest
         }
         sleep(RETRY_DELAY).await;
     }
+}
+
+/// Connects to a port on which a program that is being started is about to listen.
+pub async fn open_tunnel_when_listening(client: &Client, vm: &str, port: u16) -> Result<GuestTunnel, Failure> {
+    let deadline = Instant::now() + BOOT_TIMEOUT;
+    loop {
+        match open_tunnel(client, vm, Target::Port(port.into())).await {
+            Err(failure) if is_transient(&failure) && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            ended => return ended,
+        }
+    }
+}
+
+fn is_transient(failure: &Failure) -> bool {
+    matches!(failure.exit_kind(), ExitKind::Refused | ExitKind::TimedOut)
 }
 
 /// Returns once the guest accepts connections at this port.
