@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, LabHost, Program};
-use rustix::process::{Pid, getsid};
 
 const SOON: Duration = Duration::from_secs(10);
 
@@ -70,12 +69,19 @@ fn orphans_are_reaped() {
     until("only PID 1 is left", || host.processes().len() == 1);
 }
 
+/// With the numbers of proc_pid_stat(5), from the third on.
+fn stat_field(pid: u32, number: usize) -> Option<String> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.split(' ').nth(number - 3).map(str::to_owned)
+}
+
 /// Otherwise the end of an orphan sends SIGHUP to the paused programs of all hosts, if the owner of the lab was started
 /// with `setsid`.
 #[test]
 fn orphans_get_a_parent_outside_of_their_session() {
     let lab = lab(1);
-    let session = |pid: u32| getsid(Pid::from_raw(pid.cast_signed())).expect("a session");
+    // It is 0 if its leader is the kernel or in an outer namespace, and `getsid` of rustix panics then.
+    let session = |pid| stat_field(pid, 6).expect("a session");
     let init = lab[0].processes()[0];
     let process = lab[0].spawn(&Program::new("sleep").arg("999")).expect("a process");
     assert_ne!(session(init), session(process.pid()));
@@ -94,11 +100,7 @@ fn a_paused_process_stays_and_a_killed_one_goes() {
     until("it ticks", || size() > 0);
 
     process.pause();
-    let state = || {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.pid())).unwrap_or_default();
-        stat.rsplit(") ").next().and_then(|rest| rest.chars().next())
-    };
-    until("it is stopped", || state() == Some('T'));
+    until("it is stopped", || stat_field(process.pid(), 3).as_deref() == Some("T"));
     let stopped_at = size();
     assert!(process.exit_status().is_none());
 
