@@ -96,14 +96,17 @@ fn grpcurl_pulls_and_creates_clones_and_patches_with_one_call_each() {
     });
 }
 
+/// Writes 20.yaml, 21.yaml and 22.yaml, which differ in the address of the VM `web`.
+const ADDRESS_FILES: &str = r#"for host in 20 21 22; do
+    nic="{named: private, address: 10.90.1.$host}"
+    echo "{environment: shop, vms: {web: {vcpus: 1, memory_mb: 64, nics: {net0: $nic}}}}" >$host.yaml
+done"#;
+
 #[test]
 fn a_vm_that_apply_has_stopped_for_another_address_starts_although_the_server_dies() {
     with_hosts(1, async |cluster| {
-        let steps = "for host in 20 21 22; do
-                nic=\"{named: private, address: 10.90.1.$host}\"
-                echo \"{environment: shop, vms: {web: {vcpus: 1, memory_mb: 64, nics: {net0: $nic}}}}\" >$host.yaml
-            done
-            plasmavmc apply --yes -f 20.yaml; plasmavmc apply --yes --restart --force -f 21.yaml
+        run(&cluster, 0, ADDRESS_FILES).await?;
+        let steps = "plasmavmc apply --yes -f 20.yaml; plasmavmc apply --yes --restart --force -f 21.yaml
             is running web; says 10.90.1.21 plasmavmc vm get web";
         run(&cluster, 0, steps).await?;
         let dies = [("PLASMAVMC_FAILPOINT", "update-after:1")];

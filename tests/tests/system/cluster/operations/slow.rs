@@ -8,7 +8,7 @@ use plasmavmc_proto::api::ListOperationsRequest;
 use plasmavmc_proto::api::operation::State;
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
 
-use super::{boot_guest, run, with_hosts};
+use super::{ADDRESS_FILES, boot_guest, run, with_hosts};
 
 const FAILPOINT_ENV: &str = "PLASMAVMC_FAILPOINT";
 const MAX_STEPS: u32 = 40;
@@ -107,6 +107,16 @@ const POWER: &[OperationCase] = &[
         undo: "",
     },
 ];
+
+/// The apply may be lost, but not the workflow that it has begun: the VM runs afterwards.
+const ADDRESSES: &[OperationCase] = &[OperationCase {
+    kind: "apply",
+    prepare: "",
+    command: "plasmavmc apply --yes --restart --force -f 21.yaml",
+    resumes: false,
+    when_done: "says 10.90.1.21 plasmavmc vm get web",
+    undo: "is running web; plasmavmc apply --yes --restart --force -f 20.yaml",
+}];
 
 const PATCH_REBOOTS: &[OperationCase] = &[OperationCase {
     kind: "patch",
@@ -335,6 +345,12 @@ fn several_vms() {
     with_hosts(1, async |cluster| {
         crash_at_each_step(&cluster, "create a; create b", POWER).await
     });
+}
+
+#[test]
+fn address_changes() {
+    let setup = format!("{ADDRESS_FILES}; plasmavmc apply --yes -f 20.yaml");
+    with_hosts(1, async |cluster| crash_at_each_step(&cluster, &setup, ADDRESSES).await);
 }
 
 #[test]
