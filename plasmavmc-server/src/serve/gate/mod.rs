@@ -64,6 +64,8 @@ const HEADER_BYTES: usize = 96;
 const HEADER_COPIES: usize = 6;
 /// The cost of a call includes a request whose headers cost this much.
 const USUAL_HEAD_BYTES: usize = 10 << 10;
+/// How long a response waits for a short body that its route has not read.
+const UNREAD_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Marks the trailers in the body of a gRPC-web response.
 const WEB_TRAILERS_FLAG: u8 = 0x80;
 /// The least time between two warnings of closed connections, so that a flood cannot fill the log.
@@ -252,8 +254,13 @@ pub async fn charge(State(gate): State<Gate>, request: Request, next: Next) -> R
 async fn respond(bill: Bill, mut request: Request, next: Next) -> Response {
     let is_rest = request.uri().path().starts_with(plasmavmc_json::rest::PATH_PREFIX);
     request.extensions_mut().insert(bill.clone());
-    let request = request.map(|body| charge_when_read(body, bill.clone()));
+    let is_http2 = request.version() == http::Version::HTTP_2;
+    let unread = UnreadBody::default();
+    let request = request.map(|body| charge_when_read(body, bill.clone(), Arc::clone(&unread)));
     let response = bill.measure(pin!(next.run(request))).await;
+    if let Some(body) = Arc::into_inner(unread).and_then(Mutex::into_inner).filter(|_| is_http2) {
+        discard_short_body(body, &bill).await;
+    }
     if response.body().is_end_stream() {
         return response;
     }
@@ -284,12 +291,30 @@ async fn respond(bill: Bill, mut request: Request, next: Next) -> Response {
     })
 }
 
+/// Holds the body of a request until its route begins to read it.
+type UnreadBody = Arc<Mutex<Option<Body>>>;
+
+/// HTTP/2 resets a stream whose response ends before its request. The curl of Debian 12 then reports a stream error, and
+/// drops the response that says why the request was refused.
+async fn discard_short_body(body: Body, bill: &Bill) {
+    let is_short = |length| length <= RESPONSE_STREAM_BYTES as u64;
+    if body.size_hint().exact().is_some_and(is_short)
+        && let Ok(_charge) = bill.account().charge(RESPONSE_STREAM_BYTES)
+    {
+        let discard = body.into_data_stream().try_for_each(|_| std::future::ready(Ok(())));
+        // The response is the same if the body is late or broken.
+        drop(tokio::time::timeout(UNREAD_BODY_TIMEOUT, discard).await);
+    }
+}
+
 /// A route that reads a body waits for its client, who may never send it.
-fn charge_when_read(body: Body, bill: Bill) -> Body {
+fn charge_when_read(body: Body, bill: Bill, unread: UnreadBody) -> Body {
     if body.is_end_stream() {
         return body;
     }
+    *unread.lock() = Some(body);
     let parts = async move {
+        let body = unread.lock().take().unwrap_or_default();
         let charged = bill
             .add_waiting()
             .map_err(|error| axum::Error::new(Status::from(error)));

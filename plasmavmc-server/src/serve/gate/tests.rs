@@ -116,3 +116,34 @@ async fn a_response_that_does_not_fit_says_so_in_its_protocol() {
     let json = String::from_utf8_lossy(&json);
     assert!(json.contains("RESOURCE_EXHAUSTED") && json.contains("8 MiB"), "{json}");
 }
+
+/// A body of this length that its client never sends.
+struct MissingBody(u64);
+
+impl HttpBody for MissingBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Poll::Pending
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_waits_for_the_end_of_a_short_request_but_not_for_an_upload() {
+    let router = gated(Router::new().fallback(|| async { StatusCode::FORBIDDEN }));
+    for (body, expected) in [
+        (Body::from("{}"), Duration::ZERO),
+        (Body::new(MissingBody(2)), UNREAD_BODY_TIMEOUT),
+        (Body::new(MissingBody(1 << 30)), Duration::ZERO),
+    ] {
+        let request = http::Request::post("/").version(http::Version::HTTP_2).body(body);
+        let begun = Instant::now();
+        let response = router.clone().oneshot(request.unwrap()).await.unwrap();
+        assert_eq!((response.status(), begun.elapsed()), (StatusCode::FORBIDDEN, expected));
+    }
+}
