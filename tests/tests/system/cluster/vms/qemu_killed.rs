@@ -116,7 +116,7 @@ mod slow {
                     let is_known = |seen: &Vm| seen.state() != State::Running || seen.pid != vm.pid;
                     client.until_vm(&vm.id, "the death of its QEMU", SOON, is_known).await?;
                 }
-                times.push(killed.elapsed());
+                times.push(report_elapsed("all servers know that a QEMU was killed", killed));
             }
             times.sort_unstable();
             ensure!(times[times.len() / 2].as_millis() <= 1000, "{times:?}");
