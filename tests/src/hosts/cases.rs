@@ -7,8 +7,7 @@ use super::{Case, Cluster, Report, read_document};
 use crate::lab::metal::ALL;
 use crate::lab::prose::HOST_NAMES;
 
-/// Debian 13.
-pub const THREE_HOSTS: &[Case] = &[
+pub const POWER: &[Case] = &[
     ("guide", begin_guide),
     ("drill", |cluster, _| {
         cluster.run(0, "drill").map(|said| eprintln!("{said}"))
@@ -21,6 +20,10 @@ pub const THREE_HOSTS: &[Case] = &[
     ("power-buttons", power_buttons),
     ("last-host", last_host),
     ("freeze", freeze),
+];
+
+pub const SETUP: &[Case] = &[
+    ("guide", begin_guide),
     ("reboot", reboot),
     ("dhcp", dhcp),
     ("file-systems", |cluster, _| {
@@ -38,7 +41,6 @@ pub const THREE_HOSTS: &[Case] = &[
     }),
 ];
 
-/// Debian 12: two hosts and a witness.
 pub const WITNESS: &[Case] = &[
     ("witness-guide", witness_guide),
     ("package-upgrade", package_upgrade),

@@ -6,7 +6,7 @@ mod cases;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
 use crate::lab::hosts::Process;
@@ -17,9 +17,21 @@ use crate::lab::prose::{HOST_NAMES, parse_blocks};
 pub(crate) const PACKAGE: &str = concat!("plasmavmc_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
 pub(crate) const SET_TIMINGS: &str = "plasmavmc cluster set-timings --scale 4";
 
+/// Each part installs a cluster of its own.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Part {
+    /// Debian 13: power cuts, shutdowns and overload.
+    Power,
+    /// Debian 13: networks, file systems and firewalls, and the removal of a host.
+    Setup,
+    /// Debian 12: two hosts and a witness, and upgrades.
+    Witness,
+}
+
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run only these cases, after the installation of their cluster.
+    part: Part,
+    /// Run only these cases, after the installation of the cluster.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Install this package first, to compare versions or to upgrade from it.
@@ -46,29 +58,33 @@ struct Cluster {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
-    let mut report = Report::default();
+    let (image, cases) = match options.part {
+        Part::Power => ("host13", cases::POWER),
+        Part::Setup => ("host13", cases::SETUP),
+        Part::Witness => ("host12", cases::WITNESS),
+    };
+    let names = Vec::from_iter(cases.iter().map(|(name, _)| *name));
+    for name in &options.only {
+        ensure!(names.contains(&name.as_str()), "{name} is none of {names:?}");
+    }
     let is_selected = |(name, _): &&Case| options.only.is_empty() || options.only.iter().any(|it| it == name);
-    for (image, cases) in [("host13", cases::THREE_HOSTS), ("host12", cases::WITNESS)] {
-        if !cases.iter().any(|case| is_selected(&case)) {
-            continue;
-        }
-        let cluster = Cluster::boot(image, options.first_package.as_deref())?;
-        for (name, case) in cases[..1].iter().chain(cases[1..].iter().filter(is_selected)) {
-            let begun = Instant::now();
-            let outcome = case(&cluster, &mut report);
-            report.cases += 1;
-            eprintln!(
-                "==> {name}: {} after {} s",
-                if outcome.is_ok() { "passed" } else { "FAILED" },
-                begun.elapsed().as_secs()
-            );
-            if let Err(error) = outcome {
-                eprintln!("{error:#}");
-                report.failed_cases.push(name);
-                if let Err(error) = cluster.recover() {
-                    eprintln!("the remaining cases of this cluster are skipped: {error:#}");
-                    break;
-                }
+    let mut report = Report::default();
+    let cluster = Cluster::boot(image, options.first_package.as_deref())?;
+    for (name, case) in cases[..1].iter().chain(cases[1..].iter().filter(is_selected)) {
+        let begun = Instant::now();
+        let outcome = case(&cluster, &mut report);
+        report.cases += 1;
+        eprintln!(
+            "==> {name}: {} after {} s",
+            if outcome.is_ok() { "passed" } else { "FAILED" },
+            begun.elapsed().as_secs()
+        );
+        if let Err(error) = outcome {
+            eprintln!("{error:#}");
+            report.failed_cases.push(name);
+            if let Err(error) = cluster.recover() {
+                eprintln!("the remaining cases are skipped: {error:#}");
+                break;
             }
         }
     }

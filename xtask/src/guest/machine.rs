@@ -1,4 +1,4 @@
-//! The disks of the machines in `prove hosts`.
+//! The disks of the machines in `prove machines`.
 
 use std::path::Path;
 use std::process::Command;

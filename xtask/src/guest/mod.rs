@@ -44,7 +44,7 @@ pub enum GuestKind {
     Debian,
     /// The packages that the examples of the documentation install in the debian guest
     Mirror,
-    /// A host for `prove hosts`, with Debian 13 (needs root to build)
+    /// A host for `prove machines`, with Debian 13 (needs root to build)
     Host13,
     /// The same with Debian 12
     Host12,

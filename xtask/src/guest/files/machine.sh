@@ -1,4 +1,4 @@
-# Builds the disk of a machine for `prove hosts`: Debian with its own kernel, systemd and sshd. Runs in mount and PID
+# Builds the disk of a machine for `prove machines`: Debian with its own kernel, systemd and sshd. Runs in mount and PID
 # namespaces of its own. Arguments: SUITE MIRROR ROOT OUTPUT
 set -euo pipefail
 suite=$1 mirror=$2 root=$3 output=$4

@@ -1,4 +1,4 @@
-//! Reboots and shutdowns of hosts and of the cluster. `cargo xtask prove hosts` repeats them with systemd.
+//! Reboots and shutdowns of hosts and of the cluster. `cargo xtask prove machines` repeats them with systemd.
 
 use std::time::{Duration, Instant};
 
