@@ -7,6 +7,9 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
 
+use crate::journal::log;
+use crate::sys::{is_realtime, set_realtime};
+
 /// Why each setting failed; `None` if it succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PriorityStatus {
@@ -21,10 +24,22 @@ pub fn elevate() -> PriorityStatus {
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
     PriorityStatus {
         memory_not_locked: lock_memory().err(),
-        not_realtime: crate::sys::schedule_round_robin()
+        not_realtime: set_realtime(true)
             .err()
             .map(|error| format!("cannot enable SCHED_RR ({error}): grant the guard CAP_SYS_NICE or LimitRTPRIO=1")),
     }
+}
+
+/// For a system call that busy-waits for another thread. With real-time priority, it would keep that thread from its
+/// processor until Linux throttles it, which takes a second.
+pub fn without_realtime<T>(call: impl FnOnce() -> T) -> T {
+    let is_lowered = is_realtime() && set_realtime(false).is_ok();
+    let outcome = call();
+    // It needs no right that the first time did not need.
+    if is_lowered && let Err(error) = set_realtime(true) {
+        log(&format!("failed to return to real-time priority: {error}"));
+    }
+    outcome
 }
 
 /// Locks memory only if no limit applies: under a limit, a later allocation would fail and crash the guard.
@@ -53,4 +68,18 @@ fn raise_open_files() {
     };
     // Below the hard limit this needs no privilege.
     let _ = setrlimit(Resource::Nofile, raised);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn real_time_priority_pauses_for_a_call_and_only_returns_if_it_was_there() {
+        for is_wanted in [true, false] {
+            let had_it = set_realtime(is_wanted).is_ok() && is_wanted;
+            assert!(!without_realtime(is_realtime));
+            assert_eq!(is_realtime(), had_it);
+        }
+    }
 }

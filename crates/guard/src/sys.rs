@@ -13,10 +13,14 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
-/// Gives this process real-time priority. Its children start with normal priority.
-pub fn schedule_round_robin() -> io::Result<()> {
-    let parameter = libc::sched_param { sched_priority: 1 };
-    let policy = libc::SCHED_RR | libc::SCHED_RESET_ON_FORK;
+/// Gives this thread real-time priority, or takes it away. Its children start with normal priority.
+pub fn set_realtime(is_realtime: bool) -> io::Result<()> {
+    let (policy, sched_priority) = match is_realtime {
+        true => (libc::SCHED_RR, 1),
+        false => (libc::SCHED_OTHER, 0),
+    };
+    let parameter = libc::sched_param { sched_priority };
+    let policy = policy | libc::SCHED_RESET_ON_FORK;
     // SAFETY: the pointer is to a live, initialised value that the kernel only reads during the call.
     let outcome = unsafe { libc::sched_setscheduler(0, policy, &parameter) };
     if outcome == 0 {
@@ -24,6 +28,12 @@ pub fn schedule_round_robin() -> io::Result<()> {
     } else {
         Err(io::Error::last_os_error())
     }
+}
+
+pub fn is_realtime() -> bool {
+    // SAFETY: it takes no pointer, and changes nothing.
+    let policy = unsafe { libc::sched_getscheduler(0) };
+    policy & !libc::SCHED_RESET_ON_FORK == libc::SCHED_RR
 }
 
 /// Makes the allocator return large buffers, and the free end of each heap, to the kernel. Call it before any thread

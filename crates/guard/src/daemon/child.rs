@@ -9,6 +9,7 @@ use rustix::process::{Signal, WaitId, WaitIdOptions, WaitIdStatus, pidfd_send_si
 use super::clients::RequestOrigin;
 use crate::cgroup;
 use crate::launch::Launch;
+use crate::priority::without_realtime;
 use crate::records::ChildRecord;
 use crate::wire::{ChildExit, ChildInfo, ChildLease, ChildPhase, ExitReason, GuardRefusal};
 
@@ -222,7 +223,9 @@ pub enum ReapOutcome {
 
 /// Takes the exit status of a child of this process, if it ended.
 pub fn reap(pidfd: BorrowedFd<'_>) -> ReapOutcome {
-    match waitid(WaitId::PidFd(pidfd), WaitIdOptions::EXITED | WaitIdOptions::NOHANG) {
+    // It removes the child from /proc. Linux 6.12 spins there while a thread of the child is removing its own entries.
+    let wait = || waitid(WaitId::PidFd(pidfd), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
+    match without_realtime(wait) {
         Ok(None) | Err(Errno::INTR) => ReapOutcome::NotYet,
         Ok(Some(status)) => ReapOutcome::Status(status),
         Err(_) => ReapOutcome::Lost,
