@@ -258,9 +258,15 @@ async fn respond(bill: Bill, mut request: Request, next: Next) -> Response {
     let unread = UnreadBody::default();
     let request = request.map(|body| charge_when_read(body, bill.clone(), Arc::clone(&unread)));
     let response = bill.measure(pin!(next.run(request))).await;
+    // Before the wait, so that a large response is not kept for free.
+    let response = charge_response(response, bill.clone(), is_rest);
     if let Some(body) = Arc::into_inner(unread).and_then(Mutex::into_inner).filter(|_| is_http2) {
         discard_short_body(body, &bill).await;
     }
+    response
+}
+
+fn charge_response(response: Response, bill: Bill, is_rest: bool) -> Response {
     if response.body().is_end_stream() {
         return response;
     }
