@@ -159,6 +159,11 @@ pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
         if let Err(error) = (0..MEMBERS).try_for_each(|host| director.server(host).map(drop)) {
             walk.give_up(&format!("{error:#}"));
         }
+        // The lanes report a host that takes longer.
+        let deadline = Instant::now() + FAILOVER_TIMEOUT;
+        while !weather.was_cut_short() && !walk.world.have_hosts_opened_sessions() && Instant::now() < deadline {
+            pause(5 * POLL_INTERVAL);
+        }
         walk.record.note("", "", "all faults have ended");
         weather.end_storm(walk.world.freezes());
     }

@@ -424,6 +424,18 @@ impl<'a> World<'a> {
         logs(self.cluster.lab().directory()).map(count).sum()
     }
 
+    /// Whether each host has opened a session since its server started. After a reboot that takes seconds, in which
+    /// the status still shows its old session as online.
+    pub fn have_hosts_opened_sessions(&self) -> bool {
+        let names = Vec::from_iter((1..=self.hosts).map(|number| format!("h{number}-plasmavmc-server.log")));
+        let mut servers = logs(self.cluster.lab().directory()).filter(|(name, _)| names.contains(name));
+        servers.all(|(_, log)| {
+            let text = std::fs::read(log).unwrap_or_default();
+            let text = String::from_utf8_lossy(&text);
+            text.rfind("host session opened") > text.rfind("listening address=")
+        })
+    }
+
     pub fn check_logs(&self) {
         for (name, log) in logs(self.cluster.lab().directory()) {
             let text = std::fs::read(log).unwrap_or_default();
