@@ -16,7 +16,7 @@ use rustix::net::sockopt;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
@@ -30,6 +30,9 @@ const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const TCP_USER_TIMEOUT_MS: u32 = 45_000;
 /// The timeout for a peer's first byte, and for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many connections may wait to be accepted, if `net.core.somaxconn` allows it. Linux drops further ones, whoever
+/// sends them, and their clients try again only after a second. A flood fills the usual 128 within milliseconds.
+const LISTEN_BACKLOG: u32 = 4096;
 /// The first byte of a TLS connection. No HTTP request begins with it.
 const TLS_FIRST_BYTE: u8 = 0x16;
 /// The byte that a member sends first, if the port that it connects to also serves clients. Neither TLS nor HTTP begins
@@ -395,7 +398,7 @@ pub async fn bind(address: &str) -> Result<TcpListener, BindError> {
     };
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "no addresses found for the hostname");
     for candidate in found {
-        match TcpListener::bind(candidate).await {
+        match listen(candidate) {
             Ok(listener) => return Ok(listener),
             Err(error) => failure = error,
         }
@@ -406,9 +409,31 @@ pub async fn bind(address: &str) -> Result<TcpListener, BindError> {
     })
 }
 
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_burst_of_connections_waits_for_a_busy_server() {
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let listener = bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        // A connection stays in the backlog when its client closes it.
+        for number in 0..allowed.trim().parse::<usize>().unwrap().min(1000) {
+            let connected = timeout(HANDSHAKE_TIMEOUT, TcpStream::connect(address)).await;
+            assert!(matches!(connected, Ok(Ok(_))), "connection {number}: {connected:?}");
+        }
+    }
 
     #[test]
     fn addresses_are_read_and_printed() {
