@@ -79,8 +79,17 @@ fn frame(kind: u8, flags: u8, stream: u32, data: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), data].concat()
 }
 
-/// As many calls as a connection takes, each with the beginning of a large message, and perhaps cancelled at once.
-fn calls(path: &str, message_bytes: usize, cancels: bool) -> Vec<u8> {
+/// What becomes of a request after its first bytes.
+#[derive(Clone, Copy, PartialEq)]
+enum Rest {
+    Withheld,
+    /// Withheld, but said to be short: then the server waits for it even if it refuses the call.
+    Announced,
+    Cancelled,
+}
+
+/// As many calls as a connection takes, each with the beginning of a large message.
+fn calls(path: &str, message_bytes: usize, rest: Rest) -> Vec<u8> {
     let field = |name: &str, value: &str| {
         [
             &[0, name.len() as u8],
@@ -95,6 +104,10 @@ fn calls(path: &str, message_bytes: usize, cancels: bool) -> Vec<u8> {
         field(":path", path),
         field(":authority", "localhost"),
         field("content-type", "application/grpc"),
+        match rest {
+            Rest::Announced => field("content-length", &(message_bytes + 1).to_string()),
+            Rest::Withheld | Rest::Cancelled => Vec::new(),
+        },
     ]
     .concat();
     let mut message = vec![0, 0, 0x3f, 0, 0];
@@ -108,7 +121,7 @@ fn calls(path: &str, message_bytes: usize, cancels: bool) -> Vec<u8> {
     for stream in (1..600).step_by(2) {
         sent.extend(frame(1, 4, stream, &head));
         sent.extend(frame(0, 0, stream, &message));
-        if cancels {
+        if rest == Rest::Cancelled {
             sent.extend(frame(3, 0, stream, &[0, 0, 0, 8]));
         }
     }
@@ -123,12 +136,17 @@ fn attacks() -> Vec<(bool, Vec<u8>)> {
         // A ClientHello that never ends.
         (false, padded(&[22, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff], 16_000)),
         (false, padded(b"GET / HTTP/1.1\r\nX: ", 300_000)),
-        (false, calls("/grpc.health.v1.Health/Check", 5, false)),
-        (true, calls("/grpc.health.v1.Health/Watch", 5, false)),
-        (true, calls("/grpc.health.v1.Health/Check", 5, true)),
-        (true, calls("/plasmavmc.UserService/LogIn", 900, false)),
-        (true, calls("/plasmavmc.ClusterService/Admit", 16_000, false)),
-        (true, calls("/chainfire.Raft/Append", 16_000, false)),
+        (
+            false,
+            b"POST /api/v1/vms HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n".to_vec(),
+        ),
+        (false, calls("/grpc.health.v1.Health/Check", 5, Rest::Withheld)),
+        (true, calls("/plasmavmc.VmService/ListVms", 5, Rest::Announced)),
+        (true, calls("/grpc.health.v1.Health/Watch", 5, Rest::Withheld)),
+        (true, calls("/grpc.health.v1.Health/Check", 5, Rest::Cancelled)),
+        (true, calls("/plasmavmc.UserService/LogIn", 900, Rest::Withheld)),
+        (true, calls("/plasmavmc.ClusterService/Admit", 16_000, Rest::Withheld)),
+        (true, calls("/chainfire.Raft/Append", 16_000, Rest::Withheld)),
     ]
 }
 
