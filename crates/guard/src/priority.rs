@@ -14,7 +14,15 @@ use crate::sys::{is_realtime, set_realtime};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PriorityStatus {
     pub memory_not_locked: Option<String>,
-    pub not_realtime: Option<String>,
+    not_realtime: Option<String>,
+}
+
+impl PriorityStatus {
+    /// Why the calling thread has no real-time priority now.
+    pub fn not_realtime(&self) -> Option<String> {
+        let lost = || "the guard has lost its real-time priority: its log may say why".to_owned();
+        (!is_realtime()).then(|| self.not_realtime.clone().unwrap_or_else(lost))
+    }
 }
 
 /// Applies every setting that the host permits. They are reset for children at launch.

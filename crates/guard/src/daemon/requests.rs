@@ -85,7 +85,7 @@ impl Guard {
             children: self.children.len(),
             clients: self.clients.len(),
             memory_not_locked: self.priority.memory_not_locked.clone(),
-            not_realtime: self.priority.not_realtime.clone(),
+            not_realtime: self.priority.not_realtime(),
             stale: self.stale.clone(),
             lease: self.deadman.epoch().map(|epoch| LeaseStatus {
                 epoch,

@@ -125,3 +125,13 @@ async fn a_guard_without_privileges_says_what_it_lacks() {
     let privileged = GuardFixture::with_guard().client().status().await.expect("a status");
     assert_eq!((privileged.memory_not_locked, privileged.not_realtime), (None, None));
 }
+
+#[tokio::test]
+async fn a_guard_that_has_lost_its_priority_says_so() {
+    let place = GuardFixture::with_guard();
+    let pid = place.client().status().await.expect("a status").pid.to_string();
+    let lowered = Command::new("chrt").args(["--other", "--pid", "0", &pid]).status();
+    assert!(lowered.expect("chrt runs").success());
+    let status = place.client().status().await.expect("a status");
+    assert!(status.not_realtime.is_some_and(|reason| reason.contains("has lost")));
+}
