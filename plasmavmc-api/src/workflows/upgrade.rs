@@ -59,7 +59,8 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
             UpgradePhase::Drain => drain_host(item, host.host).await?,
             UpgradePhase::Install => install_package(item, &host).await?,
             UpgradePhase::Return => {
-                hosts::set_mode(&item.backend, &host.host.to_string(), HostMode::Active, 0).await?;
+                let name = host.host.to_string();
+                hosts::update_record(&item.backend, &name, |record, _, _| Ok(upgrade::end_drain(record))).await?;
                 migrate_vms_back(item, host.host, host.progress.evacuated.as_deref().unwrap_or_default()).await?;
             }
             UpgradePhase::Resync => {

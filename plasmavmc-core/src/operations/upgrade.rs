@@ -6,8 +6,8 @@
 //! Must never: begin with a host before the cluster has recovered from the last one.
 
 use plasmavmc_types::{
-    AttemptId, DesiredPower, HostId, HostMode, HostUpgrade, ObservedState, UpgradePhase, UpgradeProgress, VmId,
-    VmRecord, VmState,
+    AttemptId, DesiredPower, HostId, HostMode, HostRecord, HostUpgrade, ObservedState, UpgradePhase, UpgradeProgress,
+    VmId, VmRecord, VmState,
 };
 
 use crate::replicas::{MIN_REPLICAS, ReplicaSet};
@@ -76,6 +76,15 @@ pub fn disrupted_guest(view: &ClusterView, heartbeat_ages: &HeartbeatAges, upgra
     })
 }
 
+/// Returns the host to service. A shutdown that was requested meanwhile stays, because a UPS may have asked for it, and
+/// so does maintenance mode.
+pub fn end_drain(record: &HostRecord) -> HostRecord {
+    match record.mode() {
+        HostMode::Draining => record.with_mode(HostMode::Active).with_parallel_migrations(0),
+        HostMode::Active | HostMode::Maintenance => record.clone(),
+    }
+}
+
 /// Returns the progress after a phase.
 pub fn progress_after_phase(view: &ClusterView, upgrade: &HostUpgrade) -> UpgradeProgress {
     let mut next = upgrade.progress.clone();
@@ -109,4 +118,24 @@ pub fn progress_after_phase(view: &ClusterView, upgrade: &HostUpgrade) -> Upgrad
         }
     };
     next
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::DeparturePolicy;
+
+    use super::*;
+    use crate::samples::{Cluster, host_id};
+
+    #[test]
+    fn the_end_of_a_drain_keeps_a_shutdown_and_maintenance_mode() {
+        let ended = |mode| {
+            let cluster = Cluster::with_hosts(3).with_host_mode(1, mode);
+            let cluster = cluster.with_departing_host(1, DeparturePolicy::Move, 1);
+            end_drain(cluster.view.host_record(host_id(1)).unwrap())
+        };
+        assert_eq!(ended(HostMode::Draining).mode(), HostMode::Active);
+        assert!(ended(HostMode::Draining).departure().is_some());
+        assert_eq!(ended(HostMode::Maintenance).mode(), HostMode::Maintenance);
+    }
 }
