@@ -136,6 +136,9 @@ async fn package_status(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<Ho
 async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> PollResult<()> {
     let peers = peer_statuses(item.member).await?;
     let blocker = item.backend.read_view(|view| {
+        if view.departure(host.host).is_some() {
+            return Some("the host is shutting down".to_owned());
+        }
         let items = view
             .unfinished_operations()
             .filter_map(Operation::workflow)
@@ -145,7 +148,10 @@ async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> Po
             _ => None,
         });
         let offline = upgraded.find(|host| peers.iter().any(|peer| peer.host == *host && !peer.is_online));
-        let risk = host_loss_risk(view, &peers, host.host, view.vms.keys().copied()).filter(|_| !host.force);
+        // The drain itself moves replicas, and the upgrade waits for them at its end.
+        let is_before_drain = host.progress.phase == UpgradePhase::Check;
+        let vms = view.vms.keys().copied().filter(|_| is_before_drain);
+        let risk = host_loss_risk(view, &peers, host.host, vms).filter(|_| !host.force);
         offline
             .map(|host| format!("host {} is offline", view.host_name(host)))
             .or(risk.map(|risk| format!("{risk} (force the upgrade to accept this risk)")))
@@ -174,6 +180,9 @@ async fn drain_host(item: &ItemContext<'_>, host: HostId) -> Result<(), ApiError
 
 async fn install_package(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiError> {
     if package_status(item, host).await?.state() == State::Received {
+        // A drain, or an outage of this server, may have taken hours since the first check.
+        item.poll_until(RECOVERY_TIMEOUT, || check_safe_to_restart(item, host))
+            .await?;
         let call =
             |mut server: peers::NodeRpcClient| async move { server.install_package(package_request(host)).await };
         call_host(item.member, &host.host.to_string(), CALL_TIMEOUT, call).await?;

@@ -74,12 +74,21 @@ cmp tree/usr/bin/plasmavmc-server /proc/$(pgrep -ox plasmavmc-serve)/exe
 [[ ! -e /var/lib/plasmavmc/upgrade/unpacked ]]
 echo "crashes: $(($(wc -l </starts) - 1))""#;
 
+/// Gamma still votes over its open connections, but alpha, which runs the upgrade, gets no new one.
+const LOSES_A_VOTER_IN_THE_DRAIN: &str = r#"
+plasmavmc cluster upgrade plasmavmc_0.9.2_amd64.deb --host beta --drain --yes >upgrade.log 2>&1 &
+until plasmavmc host list | grep -E '^beta .*drain'; do kill -0 $!; done
+nft 'add table inet cut; add chain inet cut out { type filter hook output priority 0; }
+     add rule inet cut out ip daddr 10.77.0.12 tcp dport 50052 tcp flags syn reject with tcp reset'
+until grep 'would have no quorum' upgrade.log; do kill -0 $!; sleep 0.2; done
+nft delete table inet cut
+wait $!
+plasmavmc vm list --host beta"#;
+
 fn with_a_drain(home: &DocsLab, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
     repack(home, package, "0.9.2")?;
-    let said = home.run_block(&here(
-        "plasmavmc cluster upgrade plasmavmc_0.9.2_amd64.deb --host beta --drain --yes; plasmavmc vm list --host beta",
-    ))?;
+    let said = home.run_block(&here(LOSES_A_VOTER_IN_THE_DRAIN))?;
     ensure!(said.contains("on-beta ") && home.qemus(1) != before, "{said}");
     have(home, ["0.9.1", "0.9.2", "0.9.1"])?;
     counted(home, counts).map(drop)
