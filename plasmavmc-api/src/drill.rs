@@ -43,7 +43,7 @@ pub async fn submit(member: &Member, call: &WorkflowCall<api::RunDrillRequest>) 
                 .unwrap_or(DEFAULT_PATIENCE_S),
             moves_vms: request.move_vms,
             voters: voters.len(),
-            other_voters_online: voters.iter().filter(|it| it.is_online && it.host != host).count(),
+            other_voters_online: voters.iter().filter(|it| it.has_joined && it.host != host).count(),
         };
         Ok(plug.workflow(items, view)?)
     })

@@ -84,7 +84,7 @@ async fn predict_host_loss(
             true => hosts_of_zone(view, &request.id)?,
             false => vec![find_host(view, &request.id)?],
         };
-        let online = voters.iter().filter(|peer| peer.is_online && !lost.contains(&peer.host)).count();
+        let online = voters.iter().filter(|peer| peer.has_joined && !lost.contains(&peer.host)).count();
         let fates = simulate_failure(view, heartbeat_ages, lost, (voters.len(), online)).into_iter();
         let predictions = fates
             .filter(|(vm, _)| backend.scope.can_see_vm(view, *vm))
@@ -337,7 +337,7 @@ pub(super) async fn prepare_shutdown(
         }
         let voters = || peers.iter().filter(|peer| peer.is_voter);
         let staying =
-            voters().filter(|peer| peer.is_online && peer.host != record.id() && view.departure(peer.host).is_none());
+            voters().filter(|peer| peer.has_joined && peer.host != record.id() && view.departure(peer.host).is_none());
         let migrate_until_ms = match earlier {
             _ if leaving == DeparturePolicy::Stay || migrate_ms == 0 => 0,
             // Guests that were already asked to power off must not get a new migration window.

@@ -162,7 +162,10 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// A host as a member of the store.
 pub struct PeerStatus {
     pub host: HostId,
+    /// Its server answers.
     pub is_online: bool,
+    /// Its server has also caught up with the store since it started. Only then does it count for a quorum.
+    pub has_joined: bool,
     pub is_leader: bool,
     pub is_voter: bool,
 }
@@ -187,7 +190,7 @@ pub fn host_loss_risk(
 ) -> Option<String> {
     let voters = || peers.iter().filter(|peer| peer.is_voter);
     let others = voters()
-        .filter(|peer| peer.is_online && peer.host != host && view.departure(peer.host).is_none())
+        .filter(|peer| peer.has_joined && peer.host != host && view.departure(peer.host).is_none())
         .count();
     plasmavmc_core::operations::upgrade::host_loss_risk(view, voters().count(), others, vms)
 }
@@ -210,11 +213,11 @@ pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError>
             .members
             .iter()
             .find(|raft_member| raft_member.address == address.as_str());
+        let answer = peers::call(&member.tls.client_config, &address, PING_TIMEOUT, ping).await;
         PeerStatus {
             host,
-            is_online: peers::call(&member.tls.client_config, &address, PING_TIMEOUT, ping)
-                .await
-                .is_ok(),
+            is_online: answer.is_ok(),
+            has_joined: answer.is_ok_and(|it| it.since_revision.is_some()),
             is_leader: raft_member.is_some_and(|raft_member| raft_member.id == status.leader_id),
             is_voter: raft_member.is_some_and(|raft_member| raft_member.voter),
         }

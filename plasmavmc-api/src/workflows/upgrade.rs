@@ -204,6 +204,15 @@ async fn install_package(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(
         }
     };
     item.poll_until(RECOVERY_TIMEOUT, runs).await?;
+    // The only sign of life of a witness, which sends no heartbeats.
+    let has_joined = || async {
+        let peers = peer_statuses(item.member).await?;
+        let own = peers.iter().find(|peer| peer.host == host.host && peer.has_joined);
+        Ok(own
+            .map(drop)
+            .ok_or_else(|| "the upgraded server has not rejoined the cluster".to_owned()))
+    };
+    item.poll_until(RECOVERY_TIMEOUT, has_joined).await?;
     // Until its first heartbeat, the host counts as alive because of the last one of the old server.
     let heartbeat = Key::Heartbeat(host.host);
     let last = item.backend.read_view(|view| view.revision_of(&heartbeat));

@@ -90,7 +90,7 @@ impl Drill<'_> {
         }
         let mut voters = peer_statuses(self.item.member).await?;
         voters.retain(|peer| peer.is_voter);
-        let others = voters.iter().filter(|peer| peer.is_online && peer.host != plug.host);
+        let others = voters.iter().filter(|peer| peer.has_joined && peer.host != plug.host);
         match has_quorum(voters.len(), others.count()) {
             true => Ok(()),
             false => Err(self.skip("do not pull the plug: another host is offline, so the quorum would be lost")),

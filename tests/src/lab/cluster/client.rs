@@ -271,15 +271,24 @@ impl Client {
         Ok(answer?.into_inner().operations)
     }
 
+    /// Asks as a member whether this server has caught up with the store since it started.
+    pub async fn has_joined(&self) -> Result<bool, String> {
+        let answer = NodeClient::new(self.member_channel.clone())
+            .listening(ListeningRequest {})
+            .await;
+        Ok(answer
+            .map_err(|status| status.to_string())?
+            .into_inner()
+            .since_revision
+            .is_some())
+    }
+
     /// Waits until this server receives the next heartbeat of a host. From then on the server has seen that host alive.
     pub async fn until_heartbeats(&self, host: &str) -> Result<()> {
         // A starting server first replays old heartbeats, which look like new ones.
         until("it to listen", HEARTBEAT_TIMEOUT, async || {
-            let answer = NodeClient::new(self.member_channel.clone())
-                .listening(ListeningRequest {})
-                .await;
-            let since = answer.map_err(|status| status.to_string())?.into_inner().since_revision;
-            since.ok_or("it replays").map_err(str::to_owned)
+            let has_joined = self.has_joined().await?;
+            has_joined.then_some(()).ok_or_else(|| "it replays".to_owned())
         })
         .await?;
         let before = std::cell::Cell::new(0);

@@ -1,6 +1,10 @@
 //! Operations where they meet users, replicas, dead hosts and each other.
 
+use anyhow::{Context, ensure};
+use plasmavmc_tests::lab::cluster::until;
+
 use super::{boot_guest, run, with_hosts};
+use crate::cluster::SOON;
 
 #[test]
 fn errors_and_lists_lead_to_the_operation() {
@@ -46,6 +50,24 @@ fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
             refuses 'host h3 of VM off is offline' plasmavmc vm clone off twin
             delete web; soon refuses kept plasmavmc cluster remove h3";
         run(&cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
+fn a_server_that_answers_but_has_not_rejoined_does_not_count_for_the_quorum() {
+    with_hosts(3, async |cluster| {
+        let cut = "nft 'add table inet cut; add chain inet cut out { type filter hook output priority 0; }
+            add rule inet cut out ip daddr != 10.77.0.12 tcp dport 50052 drop'";
+        run(&cluster, 2, cut).await?;
+        cluster.server(2).context("a server")?.kill();
+        cluster.start_server(2, &[])?;
+        let client = cluster.client(2)?;
+        ensure!(!until("h3 to answer", SOON, async || client.has_joined().await).await?);
+        let steps = "soon plasmavmc whatif --lose h2; says 'Quorum would be lost' plasmavmc whatif --lose h2";
+        run(&cluster, 0, steps).await?;
+        let steps = "nft delete table inet cut; is_safe() { local said; said=$(plasmavmc whatif --lose h2 2>&1) && [[ $said != *Quorum* ]]; }
+            soon is_safe";
+        run(&cluster, 2, steps).await.map(drop)
     });
 }
 
