@@ -75,10 +75,13 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
                 .await?;
             }
             UpgradePhase::Done => {
-                return Ok(format!(
-                    "running version {}",
-                    package_status(item, &host).await?.version
-                ));
+                let version = package_status(item, &host).await?.version;
+                let remark = if is_drained(item, host.host) {
+                    "; the host is still drained"
+                } else {
+                    ""
+                };
+                return Ok(format!("running version {version}{remark}"));
             }
         }
         host.progress = item
@@ -88,12 +91,13 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
     }
 }
 
+fn is_drained(item: &ItemContext<'_>, host: HostId) -> bool {
+    item.backend
+        .read_view(|view| view.host_record(host).is_some_and(|it| it.mode() == HostMode::Draining))
+}
+
 fn handle_already_upgraded(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<String, ApiError> {
-    let is_drained = |view: &ClusterView| {
-        view.host_records()
-            .any(|it| it.id() == host.host && it.mode() == HostMode::Draining)
-    };
-    if host.drain && !host.force && item.backend.read_view(is_drained) {
+    if host.drain && !host.force && is_drained(item, host.host) {
         return Err(upgrade_failed(
             "the package is installed, but the host's VMs have not been moved back",
         ));

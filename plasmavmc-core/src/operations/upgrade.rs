@@ -93,11 +93,12 @@ pub fn progress_after_phase(view: &ClusterView, upgrade: &HostUpgrade) -> Upgrad
         (host == upgrade.host).then_some((*vm, attempt))
     });
     next.guests = guests.collect();
+    let drained = view
+        .host_record(upgrade.host)
+        .filter(|it| upgrade.drain && !it.is_witness());
+    let mode = drained.map(HostRecord::mode);
     if next.phase == UpgradePhase::Check {
-        let takes_vms = view
-            .host_records()
-            .any(|host| host.id() == upgrade.host && host.mode() == HostMode::Active && !host.is_witness());
-        next.evacuated = (upgrade.drain && takes_vms).then(|| next.guests.iter().map(|(vm, _)| *vm).collect());
+        next.evacuated = (mode == Some(HostMode::Active)).then(|| next.guests.iter().map(|(vm, _)| *vm).collect());
         next.protected = view
             .vms
             .keys()
@@ -107,6 +108,8 @@ pub fn progress_after_phase(view: &ClusterView, upgrade: &HostUpgrade) -> Upgrad
     }
     next.phase = match (next.phase, next.evacuated.is_some()) {
         (UpgradePhase::Check, true) => UpgradePhase::Drain,
+        // Somebody else has begun this drain, so the host stays drained. Its VMs may still be on their way.
+        (UpgradePhase::Check, false) if mode == Some(HostMode::Draining) => UpgradePhase::Drain,
         (UpgradePhase::Check | UpgradePhase::Drain, _) => UpgradePhase::Install,
         (UpgradePhase::Install, true) => UpgradePhase::Return,
         (UpgradePhase::Install | UpgradePhase::Return, _) => UpgradePhase::Resync,
@@ -126,6 +129,31 @@ mod tests {
 
     use super::*;
     use crate::samples::{Cluster, host_id};
+
+    #[test]
+    fn a_drain_that_has_begun_earlier_is_awaited_but_not_ended() {
+        use UpgradePhase::{Done, Drain, Install, Resync, Return};
+        for (mode, drain, expected) in [
+            (HostMode::Active, true, &[Drain, Install, Return, Resync, Done][..]),
+            (HostMode::Draining, true, &[Drain, Install, Resync, Done]),
+            (HostMode::Draining, false, &[Install, Resync, Done]),
+            (HostMode::Maintenance, true, &[Install, Resync, Done]),
+        ] {
+            let view = Cluster::with_hosts(3).with_host_mode(1, mode).view;
+            let mut upgrade = HostUpgrade {
+                host: host_id(1),
+                sha256: String::new(),
+                version: "1.1".to_owned(),
+                drain,
+                force: false,
+                progress: UpgradeProgress::default(),
+            };
+            for phase in expected {
+                upgrade.progress = progress_after_phase(&view, &upgrade);
+                assert_eq!(upgrade.progress.phase, *phase, "{mode:?}, {drain}");
+            }
+        }
+    }
 
     #[test]
     fn the_end_of_a_drain_keeps_a_shutdown_and_maintenance_mode() {
