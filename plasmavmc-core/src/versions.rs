@@ -177,6 +177,9 @@ mod tests {
             // The way back was interrupted, and then completed.
             (["1.1 2.0 1.1", "1.1 2.0", "1.1 2.0"], Some("1.1")),
             (["1.0 1.1 2.0 1.1", "1.0 1.1", "1.0 1.1"], None),
+            // Going back further is no upgrade, but going forward again is one.
+            (["1.0 1.1 1.2 1.0"; 3], None),
+            (["1.0 1.1 1.2 1.0 1.2"; 3], Some("1.0")),
             // A restart is no upgrade.
             (["1.1 2.0 2.0"; 3], Some("1.1")),
         ] {

@@ -167,7 +167,7 @@ impl HostRecord {
         self.0.software.as_ref()
     }
 
-    /// What it had before its last upgrade, unless it has gone back to that.
+    /// What it had before its last upgrade, unless it has gone back since.
     pub fn previous_software(&self) -> Option<&Software> {
         self.0.previous_software.as_ref()
     }
@@ -175,8 +175,8 @@ impl HostRecord {
     #[must_use]
     pub fn with_software(mut self, software: Software) -> Self {
         if self.software() != Some(&software) {
-            let is_back = self.previous_software() == Some(&software);
-            self.0.previous_software = self.0.software.replace(software).filter(|_| !is_back);
+            self.0.previous_software = self.0.software.take().filter(|had| had.is_older_than(&software));
+            self.0.software = Some(software);
         }
         self
     }

@@ -48,9 +48,44 @@ pub struct Software {
     pub feature_level: FeatureLevel,
 }
 
+impl Software {
+    pub fn is_older_than(&self, other: &Self) -> bool {
+        (self.feature_level, sort_key(&self.version)) < (other.feature_level, sort_key(&other.version))
+    }
+}
+
+/// Orders versions like dpkg: numbers by their value, and `1.0~rc1` before `1.0`.
+fn sort_key(version: &str) -> Vec<i64> {
+    let parts = version
+        .as_bytes()
+        .chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+    let ranks = parts.flat_map(|part| match part[0] {
+        b'~' => [-1, 0],
+        b'0'..=b'9' => [0, String::from_utf8_lossy(part).parse().unwrap_or(i64::MAX)],
+        letter if letter.is_ascii_alphabetic() => [letter.into(), 0],
+        other => [i64::from(other) + 256, 0],
+    });
+    ranks.chain([0, 0]).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn versions_are_ordered_like_packages() {
+        let rising = [
+            "0.9.0",
+            "0.9.2",
+            "0.10.0~rc1",
+            "0.10.0~rc2",
+            "0.10.0",
+            "0.10.0a",
+            "0.10.0+fix",
+            "0.10.0.1",
+        ];
+        assert!(rising.is_sorted_by(|a, b| sort_key(a) < sort_key(b)));
+    }
 
     #[test]
     fn a_version_runs_at_its_own_level_and_at_the_one_before() {

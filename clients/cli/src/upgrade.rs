@@ -102,8 +102,8 @@ async fn note_new_features(context: &Context) {
 }
 
 fn previous_version(status: &ClusterStatus) -> Result<String, Failure> {
-    let none = "there is no upgrade to take back: it was finished or taken back already, or the hosts came from \
-                different versions. To name a version, add --to";
+    let none = "there is no upgrade to take back: it was finished or taken back already, a host has joined \
+                since, or the hosts came from different versions. To name a version, add --to";
     let version = Some(status.previous_version.clone()).filter(|it| !it.is_empty());
     version.ok_or_else(|| Failure::Usage(none.to_owned()))
 }
