@@ -26,6 +26,8 @@ pub enum FeatureLevelError {
     Mismatch(String),
     #[error("cannot read {0}: {1}. Remove that file, and the server writes it again")]
     Unreadable(PathBuf, io::Error),
+    #[error("cannot remove {0}: {1}")]
+    Remove(PathBuf, io::Error),
 }
 
 fn read(state: &Path) -> io::Result<Option<FeatureLevel>> {
@@ -42,6 +44,15 @@ pub fn check_saved(directories: &Directories) -> Result<(), FeatureLevelError> {
     let saved = read(state).map_err(|error| FeatureLevelError::Unreadable(state.join(FILE), error))?;
     let mismatch = saved.and_then(|level| FeatureLevel::CURRENT.mismatch(level));
     mismatch.map_or(Ok(()), |why| Err(FeatureLevelError::Mismatch(why)))
+}
+
+/// For a store from a backup, which may have an earlier level.
+pub fn forget_saved(state: &Path) -> Result<(), FeatureLevelError> {
+    let file = state.join(FILE);
+    let removed = if_exists(std::fs::remove_file(&file));
+    removed
+        .map(drop)
+        .map_err(|error| FeatureLevelError::Remove(file, error))
 }
 
 /// Saves each level of the cluster. Returns only if this version does not fit it.

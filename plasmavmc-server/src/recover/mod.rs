@@ -22,6 +22,7 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::ValidationError;
 use rustls::ClientConfig;
 
+use crate::cluster::feature_level::{self, FeatureLevelError};
 use crate::cluster::{
     AdvertisedAddresses, HostIdentity, IdentityError, ip_to_advertise, load_or_generate_authority, own_host_record,
 };
@@ -40,6 +41,8 @@ pub enum RecoverError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Changes(#[from] RecoveryPlanError),
+    #[error(transparent)]
+    FeatureLevel(#[from] FeatureLevelError),
     #[error(
         "recovery refused: {reachable} of the {voters} voters responded ({names}) and form a \
          majority with this member: start this server instead, and no data is lost"
@@ -101,6 +104,9 @@ pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), Recove
     // Before the store, because a member without keys does not start.
     load_or_generate_authority(&config.directories.tls)?;
     identity.save_address(&config.directories.state, ip)?;
+    if flags.backup.is_some() {
+        feature_level::forget_saved(&config.directories.state)?;
+    }
     let cluster = survivor.recover(identity.name.as_str(), addresses.cluster.as_str(), changes)?;
     let lost: Vec<&str> = lost_hosts(&view, &identity);
     print_next_steps(&identity, &cluster, &lost);

@@ -154,6 +154,8 @@ mod slow {
             std::fs::write(&spoilt, bytes)?;
             let from_spoilt = ["--backup", spoilt.to_str().context("a plain path")?, ACCEPT];
             refused(&cluster, left, &from_spoilt, "spoilt.backup")?;
+            // As if an upgrade had been finished after the backup.
+            std::fs::write(left.dir().join("feature-level"), "99")?;
             let (is_done, said) = left.recover(cluster.programs(), &[backup[0], backup[1], ACCEPT])?;
             ensure!(is_done && said.contains("plasmavmc cluster remove h2 --dead"), "{said}");
             goes_on_anew(&cluster, left, &before, &kept).await?;
