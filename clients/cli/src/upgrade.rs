@@ -97,7 +97,8 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
 async fn note_new_features(context: &Context) {
     let status = context.call("get the cluster status", ClusterStatusRequest {}).await;
     if status.is_ok_and(|it| it.hosts_feature_level > it.feature_level) {
-        context.print_note("to use its new features, which ends the way back: plasmavmc cluster upgrade --finish");
+        context
+            .print_note("to use its new features (after that, you cannot go back): plasmavmc cluster upgrade --finish");
     }
 }
 

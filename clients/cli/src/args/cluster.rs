@@ -340,7 +340,7 @@ pub enum ClusterCommand {
     /// that already have this package are skipped.
     ///
     /// You can take an upgrade back with --back. If the new version has a higher feature level, its
-    /// new features are refused until you run --finish, which ends the way back.
+    /// new features are refused until you run --finish. After that, you cannot go back.
     #[command(
         after_help = "Examples:\n  plasmavmc cluster upgrade\n  plasmavmc cluster upgrade --to 0.10.0 --host h3\n  plasmavmc cluster upgrade plasmavmc_0.10.0_amd64.deb --drain --yes\n  plasmavmc cluster upgrade --back\n  plasmavmc cluster upgrade --finish"
     )]
@@ -476,7 +476,7 @@ pub struct UpgradeArgs {
     /// Take the last upgrade back. With --to or a file, install that older version instead
     #[arg(long)]
     pub back: bool,
-    /// Install nothing, and raise the feature level: new features work, and you can no longer go back
+    /// Install nothing, and raise the feature level if the hosts have a higher one: then new features work, and you cannot go back
     #[arg(long, conflicts_with_all = ["file", "to", "back", "hosts", "drain", "force"])]
     pub finish: bool,
     /// Upgrade only this host, as a trial or while another host is offline (repeatable)
