@@ -142,7 +142,8 @@ impl PoolDriver for CephDriver {
     }
 
     async fn exists(&self, volume: &Path) -> Result<bool> {
-        Ok(self.ceph.size_bytes(image_name(volume)).await?.is_some())
+        let name = image_name(volume);
+        Ok(self.ceph.size_bytes(name).await?.is_some() && self.ceph.is_listed(name).await?)
     }
 
     async fn check_unused(&self, volume: &Path) -> Result<()> {

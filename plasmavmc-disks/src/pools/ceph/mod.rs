@@ -354,9 +354,43 @@ impl Ceph {
             .await
     }
 
-    /// Fails if the new name exists.
+    /// Whether the pool lists an image. That it can be opened does not show this: see [`Self::rename`].
+    pub async fn is_listed(&self, image: &str) -> Result<bool, CephError> {
+        Ok(self.images().await?.iter().any(|it| it == image))
+    }
+
+    /// Fails if the new name is listed, or the old one is not.
+    ///
+    /// Ceph renames in three steps: it writes the object `rbd_id.NEW`, changes its list, and removes `rbd_id.OLD`. If it
+    /// is interrupted, the image has a second name that is not listed, and that no other image can get.
     pub async fn rename(&self, from: &str, to: &str) -> Result<(), CephError> {
-        self.rbd(&["rename", from, &format!("{}/{to}", self.0.pool)]).await
+        if !self.is_listed(from).await? {
+            return Err(CephError::NotFound(format!(
+                "Ceph pool {} has no image {from}",
+                self.0.pool
+            )));
+        }
+        let arguments = ["rename", from, &format!("{}/{to}", self.0.pool)];
+        match self.rbd(&arguments).await {
+            Err(CephError::Exists(_)) if self.remove_second_name(to).await? => self.rbd(&arguments).await,
+            renamed => renamed,
+        }
+    }
+
+    /// Removes a name that an interrupted rename has left. `false`: it is the listed name of an image.
+    async fn remove_second_name(&self, name: &str) -> Result<bool, CephError> {
+        let deadline = Instant::now() + WATCH_TIMEOUT;
+        loop {
+            // A rename that is still under way has the image open.
+            let is_open = if_found(self.watchers(name).await)?.is_some_and(|it| !it.is_empty());
+            if self.is_listed(name).await? {
+                return Ok(false);
+            }
+            if !is_open || Instant::now() >= deadline {
+                return self.remove_object(&format!("rbd_id.{name}")).await.map(|()| true);
+            }
+            sleep(SPACE_POLL_INTERVAL).await;
+        }
     }
 
     /// Removes an image with its snapshots, if it exists. Ceph keeps what clones need, and refuses an image that is open.

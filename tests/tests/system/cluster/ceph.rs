@@ -108,6 +108,11 @@ mod slow {
     }
 
     #[test]
+    fn a_rename_that_was_interrupted_blocks_no_disk() {
+        run_case(1, "interrupted_renames");
+    }
+
+    #[test]
     fn snapshots_and_backups_are_those_of_ceph() {
         run_case(1, "snapshots_and_backups");
     }

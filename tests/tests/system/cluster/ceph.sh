@@ -109,6 +109,26 @@ images_and_space() {
     soon is_empty
 }
 
+# Ceph renames an image in three steps. Between them, the image has a second name that `rbd ls` does not show.
+interrupted_renames() {
+    second_name() { rados -p vms get rbd_id.$1 id; rados -p vms put rbd_id.$2 id; }
+    add_ceph_pool fast; plasmavmc backup target add nas $LAB/nas
+    create db --disk name=data,pool=fast,size=8M; put one; plasmavmc backup create db
+    local volume; volume=$(rbd ls vms)
+    plasmavmc vm delete db --force; soon is_empty
+    rbd create vms/other --size 8M; second_name other $volume
+    plasmavmc backup restore db --timeout 90s; plasmavmc vm start db; has one
+    says '^other$' rbd ls vms; rbd rm vms/other
+
+    # A kept disk that is half handed over must not stay in the list under its old name, where it counts as unused.
+    put two; plasmavmc vm delete db --force --keep-disks
+    local disk id; disk=$(plasmavmc volume list --output json | grep -oP '"\K--disk [^"]*' | head -1)
+    plasmavmc host drain h1
+    id=$(plasmavmc vm create heir $disk "${BOOT[@]}" --no-wait --quiet)
+    second_name $volume ${volume%.*}.$id
+    plasmavmc host activate h1; VM=heir has two
+    says "^${volume%.*}.$id\$" rbd ls vms
+}
 snapshots_and_backups() {
     data_info() { rbd info vms/$(rbd ls vms | grep -x 'db-data\.[0-9a-f-]*'); }
     add_ceph_pool fast; plasmavmc backup target add nas $LAB/nas
