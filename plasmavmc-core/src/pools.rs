@@ -356,8 +356,8 @@ pub fn is_vm_id_in_use(view: &ClusterView, vm: VmId) -> bool {
     view.vms.contains_key(&vm) || disk_operations(view, vm).next().is_some()
 }
 
-/// When a VM was deleted, if its files may be removed. That a VM is unknown proves nothing. Neither does a record from
-/// before a recovery of the cluster, which may have forgotten that the VM was restored since.
+/// When a VM was deleted, if its files and processes may be removed. That a VM is unknown proves nothing. Neither
+/// does a record from before a recovery of the cluster, which may have forgotten that the VM was restored since.
 pub fn deleted_at_ms(view: &ClusterView, vm: VmId) -> Option<u64> {
     let deleted = view.deleted_vms.get(&vm)?.value;
     let is_needed = is_vm_id_in_use(view, vm) || view.kept_disks.contains_key(&vm);

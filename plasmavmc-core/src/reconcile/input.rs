@@ -248,6 +248,8 @@ impl LocalVmState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostVm {
     pub stored: VmView,
+    /// Nothing is stored about it but that it was deleted.
+    pub is_purged: bool,
     /// Its operations that have not ended, oldest first.
     pub operations: Vec<Stored<Operation>>,
     /// The time of the last failed restart or reboot whose guest may have been asked to power off.
@@ -400,6 +402,7 @@ impl HostSnapshot {
                     .record
                     .as_ref()
                     .and_then(|it| crate::firmware::inherited_parts(view, it.value.spec())),
+                is_purged: crate::pools::deleted_at_ms(view, id).is_some(),
                 lease_decision,
                 stored,
                 operations: Vec::new(),

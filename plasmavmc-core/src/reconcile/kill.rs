@@ -19,7 +19,8 @@ pub(super) fn next_action(context: &VmContext<'_>) -> Option<HostAction> {
     if let Some(proof) = superseded_by(context, machine) {
         return Some(kill(KillReason::Superseded { proof }));
     }
-    if context.vm.stored.is_deleted() {
+    // A VM may have failed over and been deleted while this host was away.
+    if context.vm.stored.is_deleted() || context.vm.is_purged {
         return Some(kill(KillReason::Deleted));
     }
     let placed = context.placed_here()?;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use plasmavmc_core::snapshots;
+use plasmavmc_core::stored::DeletedVm;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::{Entry, Key, Transaction};
@@ -10,10 +11,19 @@ use plasmavmc_types::{
     CpuModel, DesiredPower, DirectBoot, Disk, DiskBus, DiskLocation, HostId, LiveRestore, ObservedState, OperationKind,
     OperationState, Placement, PoolName, QemuExit, RestartPolicy, ShortName, VmId,
 };
-use rustix::process::{Signal, kill_process, test_kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use uuid::Uuid;
 
 use super::place::{SOON, at_a_place, pid_of, small, small_with};
+
+async fn until_gone(pid: Pid) {
+    let gone = async {
+        while test_kill_process(pid).is_ok() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(SOON, gone).await.unwrap();
+}
 
 #[test]
 fn a_qemu_that_is_killed_is_restarted_and_a_crash_loop_ends() {
@@ -112,12 +122,7 @@ fn a_vm_that_was_placed_elsewhere_is_killed_and_an_orphan_is_not() {
         place
             .place_at(moved, Placement::first(place.host).next(elsewhere).unwrap())
             .await;
-        let gone = async {
-            while test_kill_process(lost).is_ok() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(SOON, gone).await.unwrap();
+        until_gone(lost).await;
         let vm = place.vm(orphan);
         let forget = Transaction::new().purge_vm(orphan, &vm);
         place.write(forget).await;
@@ -128,7 +133,27 @@ fn a_vm_that_was_placed_elsewhere_is_killed_and_an_orphan_is_not() {
         };
         let warning = place.until("warned of", SOON, warned).await;
         assert!(warning.contains("unknown to the cluster"), "{warning}");
+        assert!(
+            warning.contains(&format!("`kill -KILL {}`", kept.as_raw_nonzero())),
+            "{warning}"
+        );
         assert!(test_kill_process(kept).is_ok(), "an orphan was killed");
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_vm_that_was_deleted_while_its_host_was_away_is_killed() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, _) = place.create(small("deleted")).await;
+        let pid = pid_of(&place.until_running(vm).await);
+        agent.stop().await;
+        let deleted = Entry::DeletedVm(vm, DeletedVm { at_ms: 1, recovery: 0 });
+        let purge = Transaction::new().purge_vm(vm, &place.vm(vm)).create(deleted);
+        place.write(purge).await;
+        let agent = place.agent().await;
+        until_gone(pid).await;
         agent.stop().await;
     });
 }

@@ -40,7 +40,7 @@ use plasmavmc_core::disk_space::PoolSpaceMap;
 use plasmavmc_core::reconcile::{HostSnapshot, HostVm, LocalVmState, MachineActivity, UnstoredDeparture, reconcile};
 use plasmavmc_core::session::HostRights;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{HostId, Usage, VmId};
+use plasmavmc_types::{HostId, QemuProcess, Usage, VmId};
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -381,9 +381,12 @@ impl VmManager {
             }
             if let Some(why) = &entry.adoption_failed {
                 warnings.push(format!("VM {vm} has an unmanaged process on this host: {why}"));
-            } else if entry.is_orphan && entry.tracked.is_some() {
+            } else if let Some(tracked) = entry.tracked.as_ref().filter(|_| entry.is_orphan) {
+                let advise =
+                    |it: QemuProcess| format!(". If you have deleted that VM, run `kill -KILL {}` there", it.pid);
                 warnings.push(format!(
-                    "VM {vm} is running on this host but is unknown to the cluster: it is left unmanaged"
+                    "VM {vm} has a QEMU on this host but is unknown to the cluster: it is left unmanaged{}",
+                    tracked.process.map(advise).unwrap_or_default()
                 ));
             }
         }
