@@ -16,7 +16,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use plasmavmc_core::stored::Entry;
+use plasmavmc_core::pools::deleted_at_ms;
+use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
 use plasmavmc_core::vms::conditions::no_space_reason;
@@ -139,6 +140,11 @@ impl World {
             let stored = before.hosts.get(host).and_then(|host| host.session.as_ref());
             if !stored.is_some_and(|stored| heartbeat.is_in_open_session(&stored.value)) {
                 self.report_violation("one writer", "a heartbeat counted outside its session".to_owned());
+            }
+        }
+        for key in &txn.change.deletes {
+            if let Key::Replicas(vm) = key {
+                self.note_end_of_replication(before, *vm);
             }
         }
         for put in &txn.change.puts {
@@ -472,6 +478,10 @@ impl World {
             let busy = entries
                 .filter(|(_, entry)| entry.adoption_failed || entry.activity.is_some() || entry.writing.is_some());
             missing.extend(busy.map(|(vm, _)| format!("{} is busy with {}", site.name, self.vm_name(*vm))));
+        }
+        for site in &self.sites {
+            let left = site.qemus.keys().filter(|vm| deleted_at_ms(view, **vm).is_some());
+            missing.extend(left.map(|vm| format!("{} is deleted, and has a QEMU on {}", self.vm_name(*vm), site.name)));
         }
         let names = view.names.values().filter(|vm| !view.vms.contains_key(&vm.value));
         missing.extend(names.map(|vm| format!("{} is no more, and has its name", self.vm_name(vm.value))));

@@ -186,6 +186,17 @@ impl World {
         }
     }
 
+    /// The same holds if the host of its last replica has rebooted before the record is removed.
+    pub fn note_end_of_replication(&mut self, before: &ClusterView, vm: VmId) {
+        let Some(set) = ReplicaSet::for_vm(before, vm) else {
+            return;
+        };
+        let site = &self.sites[self.site_index(set.primary())];
+        if set.replica(site.host).is_some_and(|it| it.boot != Some(site.boot)) {
+            self.write_ledger_mut(vm).acknowledged = [0; BLOCKS_PER_VM];
+        }
+    }
+
     fn is_qemu_superseded(&mut self, site: usize, vm: VmId) -> bool {
         self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation) < self.write_ledger_mut(vm).incarnation
     }
