@@ -17,6 +17,8 @@ use crate::snapshots::{restore_points, scrub};
 const MAX_FAILURES: u32 = 3;
 /// Other work that keeps failing must not cause one scrub after another.
 const MIN_INTERVAL_MS: u64 = 600_000;
+/// The same, if known damage may be why it fails.
+const KNOWN_DAMAGE_INTERVAL_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Scrubber {
@@ -29,6 +31,8 @@ pub(super) struct Scrubber {
     origin: (Option<OperationId>, Option<ReplicaEpoch>),
     /// Other work has met damage.
     pub has_reason: bool,
+    /// When the last scrub for such a reason has ended.
+    reason_checked_at_ms: Option<u64>,
     pub has_sealed: bool,
     pub cannot_inspect: Option<Failure>,
 }
@@ -63,6 +67,16 @@ impl Scrubber {
             && scrub::is_scheduled(view, vm, host, input.scrub_days, input.now_ms)
             && !scrub::has_operation(view, vm)
             && (input.role == Role::Running || !is_shared())
+    }
+
+    /// Whether another scrub would tell nothing new about a failure of other work.
+    fn has_checked_reason(&self, last: Option<&ScrubReport>, now_ms: u64) -> bool {
+        let interval_ms = match last.is_some_and(ScrubReport::has_failed) {
+            true => KNOWN_DAMAGE_INTERVAL_MS,
+            false => MIN_INTERVAL_MS,
+        };
+        let is_recent = |at_ms| now_ms.abs_diff(at_ms) < interval_ms;
+        last.is_some_and(|it| it.is_unreadable) || self.reason_checked_at_ms.is_some_and(is_recent)
     }
 
     /// What was found in other files says nothing about those of a restore, a revert or a resync.
@@ -190,12 +204,16 @@ impl Owner {
         let cannot_inspect = state.cannot_inspect.take();
         // An operation seals first, and then asks for its scrub.
         let is_about_to_ask = scrub::has_operation(view, vm) && scrub::requested_by(view, vm).is_none();
-        if !input.may_change_layers() || is_about_to_ask || self.round.is_scrub_over && state.current.is_none() {
+        // A result does not wait for a backup, which may take hours.
+        let has_result = state.current.as_ref().is_some_and(|it| it.end.is_some()) && !input.is_sending;
+        if !(input.may_change_layers() || has_result)
+            || is_about_to_ask
+            || self.round.is_scrub_over && state.current.is_none()
+        {
             return None;
         }
         let last = scrub::last_report(view, vm, host);
-        let has_told = |it: &ScrubReport| it.has_failed() || input.now_ms.abs_diff(it.finished_at_ms) < MIN_INTERVAL_MS;
-        state.has_reason &= !last.is_some_and(has_told);
+        state.has_reason &= !state.has_checked_reason(last, input.now_ms);
         let has_reason = state.has_reason || !state.found.disks.is_empty();
         let due = scrub::due_scrub(view, vm, host, input.scrub_days, input.now_ms)
             .or_else(|| scrub::empty_report(view, vm, host).filter(|_| has_reason));
@@ -226,6 +244,7 @@ impl Owner {
             Some(state.report(&scrub, last, input.now_ms))
         } else {
             let files = self.round.files.as_deref().filter(|_| !self.round.is_scrub_over);
+            let files = files.filter(|_| input.may_change_layers());
             files.map(|files| scrub.next_action(input, files, is_wanted))
         };
         state.current = Some(scrub);
@@ -284,8 +303,12 @@ impl Owner {
         let state = &mut self.scrub;
         let Some(scrub) = &mut state.current else { return };
         match (action, outcome) {
-            (Action::ReportScrub { is_finished: true, .. }, Outcome::Done) => {
-                *state = Scrubber::default();
+            (Action::ReportScrub { report, is_finished }, Outcome::Done) if *is_finished => {
+                let checked_at_ms = state.has_reason.then_some(report.finished_at_ms);
+                *state = Scrubber {
+                    reason_checked_at_ms: checked_at_ms.or(state.reason_checked_at_ms),
+                    ..Scrubber::default()
+                };
                 // A checkpoint may have to follow.
                 self.pause_scrub(RETRY_PAUSE_MS);
             }

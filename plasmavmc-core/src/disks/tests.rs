@@ -647,6 +647,33 @@ fn a_lost_file_that_other_work_meets_causes_a_scrub_which_gives_up_at_the_third_
 }
 
 #[test]
+fn damage_just_after_a_scrub_causes_another_but_work_that_keeps_failing_does_not() {
+    let mut cluster = running();
+    let report = plasmavmc_types::ScrubReport {
+        finished_at_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + DAY_MS,
+        ..Default::default()
+    };
+    let recorded = crate::snapshots::scrub::record(&cluster.view, vm_id(1), host_id(1), &report, true);
+    assert!(recorded.unwrap().apply_to(&mut cluster.view, 1000));
+    let mut owner = Owner::default();
+    let scrubs = [1, 2, 10, 11].map(|minute| {
+        let actions = round_at(
+            &mut owner,
+            &cluster,
+            DAY_MS + minute * 60_000,
+            None,
+            |action| match action {
+                Action::Inspect => Outcome::Inspected(Vec::new()),
+                Action::Prune => failure(true),
+                _ => Outcome::Done,
+            },
+        );
+        actions.contains(&Action::CheckFiles)
+    });
+    assert_eq!(scrubs, [true, false, false, true]);
+}
+
+#[test]
 fn a_vm_that_has_failed_to_start_is_scrubbed_without_a_seal() {
     let volumes = [crate::snapshots::tests::disk("root").own_volume().unwrap()].into();
     let reason = "no header".to_owned();

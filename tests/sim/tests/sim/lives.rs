@@ -128,6 +128,21 @@ fn a_stopped_vm_that_cannot_follow_its_only_replica_is_listed() {
 }
 
 #[test]
+fn a_vm_that_gives_up_its_replicas_after_a_power_cut_owes_only_its_flushed_writes() {
+    assert_eq!(simulate_seed(1_124_723_891, None, None).0.violations, []);
+}
+
+#[test]
+fn a_damaged_replica_that_becomes_unreadable_is_rebuilt() {
+    assert_eq!(simulate_seed(1_124_721_342, None, None).0.violations, []);
+}
+
+#[test]
+fn the_result_of_a_scrub_does_not_wait_for_a_backup() {
+    assert_eq!(simulate_seed(1_124_729_037, None, None).0.violations, []);
+}
+
+#[test]
 fn a_repair_that_has_failed_is_tried_again() {
     assert_eq!(simulate_seed(1081, None, None).0.violations, []);
 }
