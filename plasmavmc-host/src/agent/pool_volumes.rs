@@ -95,14 +95,11 @@ impl PoolVolumes {
         let path = location.directory.join(volume.file_name(vm));
         let driver = self.drivers.for_pool(&volume.pool)?;
         self.run_in_pool(location, async {
-            if driver.exists(&path).await? {
+            let exists = driver.exists(&path).await?;
+            if exists {
                 driver.check_unused(&path).await?;
-                return Ok(true);
             }
-            // A volume on a server can be half removed. It then cannot be opened, but is listed and takes space.
-            let is_same = |other: &VolumeInfo| other.vm == vm && other.volume == *volume;
-            let is_file = self.drivers.pools.capabilities(&volume.pool).has_volume_files;
-            Ok(!is_file && driver.list_quickly().await?.iter().any(is_same))
+            Ok(exists)
         })
         .await
     }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::content::{DiskReader, DiskTools, DiskWriter};
-use crate::pools::ceph::{Ceph, CephError};
+use crate::pools::ceph::{Ceph, CephError, if_found};
 use futures::TryFutureExt;
 use plasmavmc_core::ceph::{MAX_ANCESTORS, should_flatten};
 use plasmavmc_core::snapshots::seals::TrustedSeals;
@@ -142,12 +142,12 @@ impl PoolDriver for CephDriver {
     }
 
     async fn exists(&self, volume: &Path) -> Result<bool> {
-        let name = image_name(volume);
-        Ok(self.ceph.size_bytes(name).await?.is_some() && self.ceph.is_listed(name).await?)
+        Ok(self.ceph.is_listed(image_name(volume)).await?)
     }
 
     async fn check_unused(&self, volume: &Path) -> Result<()> {
-        if self.ceph.watchers(image_name(volume)).await?.is_empty() {
+        // An image that is half removed is listed, but nobody can open it.
+        if if_found(self.ceph.watchers(image_name(volume)).await)?.is_none_or(|it| it.is_empty()) {
             return Ok(());
         }
         let path = self.display_path(volume);

@@ -406,6 +406,10 @@ impl Ceph {
         F: Future<Output = Result<(), E>>,
     {
         check().await?;
+        // Ceph would follow a second name, and remove the image that it belongs to.
+        if !self.is_listed(image).await? && self.remove_second_name(image).await? {
+            return Ok(());
+        }
         if_found(self.rbd(&["snap", "purge", image, "--no-progress"]).await)?;
         let deadline = Instant::now() + WATCH_TIMEOUT;
         loop {

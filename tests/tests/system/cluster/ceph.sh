@@ -116,18 +116,20 @@ interrupted_renames() {
     create db --disk name=data,pool=fast,size=8M; put one; plasmavmc backup create db
     local volume; volume=$(rbd ls vms)
     plasmavmc vm delete db --force; soon is_empty
+    # A name that is listed is taken, even if its image is half removed.
+    rbd create vms/$volume --size 8M; rados -p vms rm rbd_id.$volume
+    refuses 'already exists' plasmavmc backup restore db --timeout 90s; plasmavmc volume delete fast/$volume --yes
     rbd create vms/other --size 8M; second_name other $volume
     plasmavmc backup restore db --timeout 90s; plasmavmc vm start db; has one
-    says '^other$' rbd ls vms; rbd rm vms/other
 
     # A kept disk that is half handed over must not stay in the list under its old name, where it counts as unused.
     put two; plasmavmc vm delete db --force --keep-disks
     local disk id; disk=$(plasmavmc volume list --output json | grep -oP '"\K--disk [^"]*' | head -1)
     plasmavmc host drain h1
-    id=$(plasmavmc vm create heir $disk "${BOOT[@]}" --no-wait --quiet)
-    second_name $volume ${volume%.*}.$id
+    id=$(plasmavmc vm create heir $disk --disk name=more,pool=fast,size=8M "${BOOT[@]}" --no-wait --quiet)
+    second_name $volume ${volume%.*}.$id; second_name other heir-more.$id.new
     plasmavmc host activate h1; VM=heir has two
-    says "^${volume%.*}.$id\$" rbd ls vms
+    says "^${volume%.*}.$id\$" rbd ls vms; says "^heir-more.$id\$" rbd ls vms; rbd info vms/other
 }
 snapshots_and_backups() {
     data_info() { rbd info vms/$(rbd ls vms | grep -x 'db-data\.[0-9a-f-]*'); }
