@@ -31,8 +31,8 @@ pub(super) struct Scrubber {
     origin: (Option<OperationId>, Option<ReplicaEpoch>),
     /// Other work has met damage.
     pub has_reason: bool,
-    /// When the last scrub for such a reason has ended.
-    reason_checked_at_ms: Option<u64>,
+    /// When the last scrub for such a reason has ended, and whether it has found damage.
+    reason_checked: Option<(u64, bool)>,
     pub has_sealed: bool,
     pub cannot_inspect: Option<Failure>,
 }
@@ -71,12 +71,15 @@ impl Scrubber {
 
     /// Whether another scrub would tell nothing new about a failure of other work.
     fn has_checked_reason(&self, last: Option<&ScrubReport>, now_ms: u64) -> bool {
-        let interval_ms = match last.is_some_and(ScrubReport::has_failed) {
-            true => KNOWN_DAMAGE_INTERVAL_MS,
-            false => MIN_INTERVAL_MS,
+        let is_recent = |(at_ms, has_failed)| {
+            now_ms.abs_diff(at_ms)
+                < if has_failed {
+                    KNOWN_DAMAGE_INTERVAL_MS
+                } else {
+                    MIN_INTERVAL_MS
+                }
         };
-        let is_recent = |at_ms| now_ms.abs_diff(at_ms) < interval_ms;
-        last.is_some_and(|it| it.is_unreadable) || self.reason_checked_at_ms.is_some_and(is_recent)
+        last.is_some_and(|it| it.is_unreadable) || self.reason_checked.is_some_and(is_recent)
     }
 
     /// What was found in other files says nothing about those of a restore, a revert or a resync.
@@ -304,9 +307,9 @@ impl Owner {
         let Some(scrub) = &mut state.current else { return };
         match (action, outcome) {
             (Action::ReportScrub { report, is_finished }, Outcome::Done) if *is_finished => {
-                let checked_at_ms = state.has_reason.then_some(report.finished_at_ms);
+                let checked = state.has_reason.then_some((report.finished_at_ms, report.has_failed()));
                 *state = Scrubber {
-                    reason_checked_at_ms: checked_at_ms.or(state.reason_checked_at_ms),
+                    reason_checked: checked.or(state.reason_checked),
                     ..Scrubber::default()
                 };
                 // A checkpoint may have to follow.

@@ -651,6 +651,7 @@ fn damage_just_after_a_scrub_causes_another_but_work_that_keeps_failing_does_not
     let mut cluster = running();
     let report = plasmavmc_types::ScrubReport {
         finished_at_ms: cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms() + DAY_MS,
+        damaged_bytes: CLUSTER_BYTES,
         ..Default::default()
     };
     let recorded = crate::snapshots::scrub::record(&cluster.view, vm_id(1), host_id(1), &report, true);
