@@ -455,6 +455,7 @@ mod tests {
                 start: false,
                 succeeds: false,
                 is_live: false,
+                drops_affinity: false,
             };
             with_work(Cluster::with_hosts(1), state, work)
         };

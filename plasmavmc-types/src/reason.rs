@@ -77,9 +77,9 @@ reasons! {
         TooManyOperations, TooManyPools, TooManyRequests, TooManyTokens,
     ]
     FailedPrecondition => [
-        AgentForbids, AgentUnresponsive, AlertNotSent, CannotInit, CannotJoin, ChangeNeedsFlag, CloudInitFailed,
-        DeletionProtected, DependencyNotReady, DeviceInUse, DeviceUnavailable, DiskDamaged, DiskIsRaw, DiskNotCreated,
-        DiskNotRead, DisksDiffer, DisksElsewhere, DisksFail, DrillFailed, FeatureLevel,
+        AffinityConflict, AgentForbids, AgentUnresponsive, AlertNotSent, CannotInit, CannotJoin, ChangeNeedsFlag,
+        CloudInitFailed, DeletionProtected, DependencyNotReady, DeviceInUse, DeviceUnavailable, DiskDamaged, DiskIsRaw,
+        DiskNotCreated, DiskNotRead, DisksDiffer, DisksElsewhere, DisksFail, DrillFailed, FeatureLevel,
         FileUnreadable, GuestCannotShutDown, GuestFile,
         GuestRefused, HostAlive, HostAway, HostHasVms, HostIsNotHere, HostIsThisOne, HostIsWitness, HostPower,
         HostUnconfirmed, HostUnresponsive, HostsUnresponsive, ImageRefused, InACluster, KeyNotStored, KeyNotTaken,

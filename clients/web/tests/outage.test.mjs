@@ -189,12 +189,14 @@ step('an upgrade leaves the offline host out', async () => {
 });
 
 step('a VM of the dead host is restored on another one', async () => {
+  await cli('vm update solo --host h2');
   await page.opens('solo', 'Backups');
   await page.picks('Restore', 'Replace the disks of solo…');
   await page.field('h2 is powered off: restore the VM on another host').check();
   await page.sees('This cannot be undone');
   await audit(page);
-  await page.confirms('Restore');
+  await page.presses('Restore');
+  await page.confirms('Restore without the rules');
   await untilReads('solo', 'saved');
   // The old VM is deleted when its host is back.
   await page.sees('waiting: host h2');

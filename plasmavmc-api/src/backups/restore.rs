@@ -93,6 +93,7 @@ pub struct VmRestore<'a> {
     pub uses_images: bool,
     /// Whether it starts as soon as it is restored.
     pub starts: bool,
+    drops_affinity: bool,
 }
 
 impl<'a> VmRestore<'a> {
@@ -112,6 +113,7 @@ impl<'a> VmRestore<'a> {
             predecessor: succeeds.then(|| ReplacedVm::from_view(view, saved_vm)),
             uses_images: true,
             starts,
+            drops_affinity: matches!(work, DiskTask::Recreate { drops_affinity, .. } if *drops_affinity),
         }
     }
 
@@ -140,6 +142,9 @@ impl<'a> VmRestore<'a> {
         };
         let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
         let mut adapted = restored::adapt_spec(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
+        if self.drops_affinity {
+            adapted.drop_affinity()?;
+        }
         if !adapted.spec.nics.is_empty() {
             let networks = settings::backed_up_networks(saved)?;
             let notes = restored::check_vm_encryption(&view, &networks, &adapted.spec, predecessor, self.starts)?;
@@ -155,6 +160,33 @@ impl<'a> VmRestore<'a> {
             if is_temporary { record.into_temporary() } else { record },
             adapted.notes,
         ))
+    }
+
+    /// Nobody can edit the rules in a backup, so the error tells whether they are all that is in the way.
+    fn choose_host(
+        mut self,
+        view: &ClusterView,
+        ages: &HeartbeatAges,
+        saved: &BackupManifest,
+        only: Option<HostId>,
+    ) -> Result<HostId, ApiError> {
+        let (record, _) = self.build_vm_record(view, saved)?;
+        // The rules of other VMs that name its predecessor will bind this VM.
+        let mut draft = Cow::Borrowed(view);
+        if let Some(old) = &self.predecessor {
+            let redirection = old.redirect_references(view, self.id, Transaction::new())?;
+            redirection.apply_to(draft.to_mut(), view.revision);
+        }
+        let refusal = match restored::choose_host(&draft, ages, &record, only) {
+            Ok(host) => return Ok(host),
+            Err(refusal) => refusal,
+        };
+        self.drops_affinity = true;
+        let (free, _) = self.build_vm_record(view, saved)?;
+        Err(match restored::choose_host(&draft, ages, &free, only) {
+            Ok(_) => rejection(Reason::AffinityConflict, refusal.message).into(),
+            Err(_) => refusal.into(),
+        })
     }
 
     /// The VM that has to be deleted, because this one gets its name and addresses.
@@ -250,11 +282,11 @@ pub async fn begin_restore(
                 start: request.start || request.live,
                 succeeds: request.new_name.is_empty() && vm != old_id,
                 is_live: request.live,
+                drops_affinity: request.drop_affinity,
             },
         };
-        let (record, _) = VmRestore::new(view, (vm, &name), &work, old_id).build_vm_record(view, &saved)?;
         let only = find_optional_host(view, &request.host)?;
-        let host = restored::choose_host(view, &heartbeat_ages, &record, only)?;
+        let host = VmRestore::new(view, (vm, &name), &work, old_id).choose_host(view, &heartbeat_ages, &saved, only)?;
         Ok((Task::Disks { vm, name, work }, host))
     };
     submit(backend, &key, choose).await

@@ -392,6 +392,7 @@ impl TakeOver {
                     start: vm.starts,
                     succeeds: false,
                     is_live,
+                    drops_affinity: false,
                 };
                 plan_new_vm(draft, ages, (id, name), &work, saved)?
             }

@@ -136,6 +136,7 @@ async fn a_vm_whose_network_is_no_longer_encrypted_is_restored_only_stopped_and_
         start,
         succeeds,
         is_live: false,
+        drops_affinity: false,
     };
 
     assert!(!warns(&encrypted, recreate(true, false)));
@@ -173,6 +174,7 @@ async fn an_unreadable_network_matters_only_to_a_vm_that_would_use_a_plain_one_o
             start,
             succeeds: false,
             is_live: false,
+            drops_affinity: false,
         };
         VmRestore::new(view, (id, name), &work, id).build_vm_record(view, &saved)
     };

@@ -224,6 +224,7 @@ impl SiteItem<'_> {
                 start: false,
                 succeeds: false,
                 is_live,
+                drops_affinity: false,
             };
             self.create_from_backup(vm, &self.item.record.subject.parse()?, id, work)
                 .await?;

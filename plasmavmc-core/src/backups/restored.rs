@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    AgentPolicy, AttemptId, BackupState, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey,
-    LabelValue, LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement,
-    PoolName, ReadyCondition, Reason, Replica, ReplicaEpoch, ReplicaRecord, RestartPolicy, RestorePoints, ShortName,
-    ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    AgentPolicy, AttemptId, BackupState, DISKS_BY_ID, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId,
+    LabelKey, LabelValue, LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId,
+    Placement, PoolName, ReadyCondition, Reason, Replica, ReplicaEpoch, ReplicaRecord, RestartPolicy, RestorePoints,
+    ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -52,6 +52,24 @@ pub enum RestoreMode {
 pub struct AdaptedSpec {
     pub spec: VmSpec,
     pub notes: Vec<String>,
+}
+
+impl AdaptedSpec {
+    /// Drops the rules that limit where the VM may run. Preferences stay.
+    pub fn drop_affinity(&mut self) -> Result<(), ValidationError> {
+        let spec = self.spec.edit(|fields| {
+            if !std::mem::take(&mut fields.affinity.hosts).is_empty() {
+                drop_host_devices(fields, &mut self.notes);
+            }
+            fields.affinity.apart_from.clear();
+            fields.affinity.together_with.clear();
+        })?;
+        if spec != self.spec {
+            self.notes.push("its placement rules are dropped".to_owned());
+        }
+        self.spec = spec;
+        Ok(())
+    }
 }
 
 /// The specification of a VM that is made from a backup. `saved` are the names of the disks that the backup has.
@@ -314,9 +332,27 @@ fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut
         fields.affinity.apart_from.clear();
         notes.push("the rule that keeps it apart from other VMs is dropped, because there is only one host".to_owned());
     }
+    let was_pinned = !fields.affinity.hosts.is_empty();
     for hosts in [&mut fields.affinity.hosts, &mut fields.affinity.prefer_hosts] {
         let gone = hosts.extract_if(.., |host| view.host_named(host.as_str()).is_none());
         notes.extend(gone.map(|host| format!("the affinity rule for host {host} is dropped: host not found")));
+    }
+    if was_pinned && fields.affinity.hosts.is_empty() {
+        drop_host_devices(fields, notes);
+    }
+}
+
+/// On another host than the one that the VM was pinned to, `/dev/sdb` is another disk.
+fn drop_host_devices(fields: &mut VmSpecFields, notes: &mut Vec<String>) {
+    let is_ambiguous = |disk: &mut Disk| match &disk.location {
+        DiskLocation::File { path } => path.starts_with("/dev") && !path.starts_with(DISKS_BY_ID),
+        DiskLocation::Volume { .. } => false,
+    };
+    for Disk { name, location, .. } in fields.disks.extract_if(.., is_ambiguous) {
+        fields.boot_order.retain(|device| *device != name);
+        notes.push(format!(
+            "disk {name} is left out, because {location} is another device on another host"
+        ));
     }
 }
 
@@ -529,7 +565,7 @@ impl ReplacedVm {
     }
 
     /// Makes the rules of other VMs, backup plans and environments refer to the successor.
-    fn redirect_references(
+    pub fn redirect_references(
         &self,
         view: &ClusterView,
         successor: VmId,

@@ -83,6 +83,9 @@ pub enum DiskTask {
         succeeds: bool,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_live: bool,
+        /// The new VM gets none of the rules that limit where it may run.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        drops_affinity: bool,
     },
     /// Creates a VM without a network, from which people copy files; or one in the networks of a rehearsal.
     Open {

@@ -452,7 +452,8 @@ impl Lane<'_> {
             Action::RestoreLive => self.replace_disks(&format!("{command} --discard-undo --live"), contents),
             Action::RestoreAs => {
                 let (copy, start) = (self.new_vm_name(), self.one_of(&["", "--start", "--live"]));
-                let outcome = self.act(&format!("{command} --as {copy} {start}"))?;
+                let rules = self.one_of(&["", "--drop-affinity"]);
+                let outcome = self.act(&format!("{command} --as {copy} {start} {rules}"))?;
                 self.adopt_copy(copy, contents, &outcome)?;
                 Ok(outcome)
             }

@@ -361,7 +361,9 @@ impl<'a> Victim<'a> {
             Outcome::Done(_) => Ok(()),
             outcome => Err((Category::Failed, format!("`{command}` {outcome}"))),
         };
-        let checked = run(format!("backup restore {name} --backup {id} --as {name}-copy"))
+        // The walk gives VMs rules that contradict each other.
+        let restore = format!("backup restore {name} --backup {id} --as {name}-copy --drop-affinity");
+        let checked = run(restore)
             .and_then(|()| run(format!("vm export {name}-copy {}", directory.display())))
             .and_then(|()| read_export(&directory, &self.vm));
         checked.and(run(format!("vm delete {name}-copy --force")))

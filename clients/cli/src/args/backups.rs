@@ -335,6 +335,9 @@ pub struct RestoreArgs {
     /// name and addresses
     #[arg(long, conflicts_with = "new_name")]
     pub host_is_dead: bool,
+    /// If the restore creates a VM, drop the placement rules that limit where it may run, such as a pin to a dead host
+    #[arg(long)]
+    pub drop_affinity: bool,
     /// Start the VM if the restore creates one
     #[arg(long)]
     pub start: bool,

@@ -199,6 +199,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         live: args.live,
         request_id: context.request_id(),
         temporary: false,
+        drop_affinity: args.drop_affinity,
         discard_undo,
     };
     let operation = context.client.call_slow(&format!("restore vm {vm}"), request).await?;

@@ -73,6 +73,7 @@ fn disk_templates(reason: Reason) -> &'static [&'static str] {
             "to replace the disks: plasmavmc backup restore {vm}",
         ],
         Reason::RestoreHostOffline => &["once the host is off: plasmavmc backup restore {vm} --host-is-dead --start"],
+        Reason::AffinityConflict => &["to restore it without its placement rules, add --drop-affinity"],
         Reason::UndoExists => &[
             "to delete those disks, add --discard-undo",
             "to get them back: plasmavmc vm snapshot revert {vm} undo",

@@ -2,6 +2,7 @@
 //
 // `%` stands for the server's sentence, where only that has the cause. A key may name several reasons.
 const WORDS: Record<string, string> = {
+  AFFINITY_CONFLICT: 'The VM’s placement rules leave no host for it. Restore it without them.',
   AGENT_BUSY: 'The guest agent is busy with another command. Try again in a moment.',
   AGENT_FAILED: 'The guest agent reported an error. Check it on the VM’s Guest tab.',
   AGENT_FORBIDS: 'The guest agent is not allowed to do this. The VM’s Guest tab shows how to allow it.',

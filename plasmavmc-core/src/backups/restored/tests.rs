@@ -45,11 +45,43 @@ fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
         restored(RestoreMode::Copy),
         restored(RestoreMode::Test),
     );
-    assert_eq!((&same.nics, same.disks.len()), (&old.nics, 2));
+    assert_eq!((&same.nics, same.disks.len()), (&old.nics, 1));
     assert!(same.disks[0].backing.is_empty() && same.affinity.hosts.is_empty());
     assert!(copy.nics[0].mac != old.nics[0].mac && copy.disks.len() == 1);
     assert!(test.nics.is_empty());
     assert!(matches!(&test.ready_when, Some(ReadyCondition::Script(script)) if script.contains(":0050 ")));
+}
+
+#[test]
+fn a_device_of_a_host_is_left_out_when_the_pin_to_that_host_is_dropped() {
+    let view = Cluster::with_hosts(1).view;
+    let here = view.host_records().next().unwrap().name().clone();
+    let (gone, by_id) = (HostName::new("gone").unwrap(), "/dev/disk/by-id/ata-x-part1");
+    for (pin, path, drops_affinity, stays) in [
+        (Some(&here), "/dev/sdb", false, true),
+        (Some(&here), "/dev/sdb", true, false),
+        (Some(&gone), "/dev/sdb", false, false),
+        (None, "/dev/sdb", true, true),
+        (Some(&here), by_id, true, true),
+        (Some(&here), "/srv/data.img", true, true),
+    ] {
+        let old = original().edit(|fields| {
+            fields.affinity.hosts = pin.into_iter().cloned().collect();
+            fields.disks[1].location = DiskLocation::File { path: path.into() };
+        });
+        let (old, saved) = (old.unwrap(), ["root".to_owned()].into());
+        let mut new = adapt_spec(&view, (&old, &saved), (vm_id(9), &old.name), RestoreMode::Original).unwrap();
+        if drops_affinity {
+            new.drop_affinity().unwrap();
+            assert!(new.spec.affinity.hosts.is_empty());
+        }
+        let is_noted = new.notes.iter().any(|note| note.contains(path));
+        assert_eq!(
+            (new.spec.disks.len() == 2, is_noted),
+            (stays, !stays),
+            "{pin:?}, {path}"
+        );
+    }
 }
 
 #[test]

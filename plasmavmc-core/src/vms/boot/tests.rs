@@ -116,6 +116,7 @@ fn a_deleted_vm_is_waited_for_only_while_a_restore_replaces_it() {
             start: true,
             succeeds: true,
             is_live: false,
+            drops_affinity: false,
         };
         let (vm, name) = (vm_id(3), "vm2".parse().unwrap());
         (operation.state, operation.task) = (OperationState::Running, Task::Disks { vm, name, work });

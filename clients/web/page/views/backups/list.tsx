@@ -24,19 +24,27 @@ const LIVE = 'Start now, and copy the disks in the background';
 /** As restic shows it. */
 const shortId = ({ id }: VmBackup) => id.slice(0, 8);
 
+/** Starts a restore that creates a VM. That VM has no page until the backup is read, so the first screen shows the progress. */
+async function restoreAsVm(request: Parameters<typeof api.backups.restoreBackup>[0]) {
+  const send = (dropAffinity: boolean) => api.backups.restoreBackup({ ...request, dropAffinity }).then(() => go(''));
+  await send(false).catch((error) => {
+    if (reasonOf(error) !== 'AFFINITY_CONFLICT') throw error;
+    confirm(
+      'Restore without the placement rules?',
+      'The VM’s placement rules leave no host for it. You can restore it without them, and set new ones afterwards.',
+      'Restore without the rules',
+      () => send(true),
+      { isDangerous: false },
+    );
+  });
+}
+
 function RestoreInPlace({ vm, backup }: { vm: Vm; backup: VmBackup }) {
   const form = useForm({ live: '', dead: '' });
   async function send({ live, dead }: typeof form.values) {
-    const restore = (discardUndo: boolean) =>
-      api.backups.restoreBackup({
-        id: backup.id,
-        target: backup.target,
-        replaces: vm.id,
-        live: !!live,
-        hostIsDead: !!dead,
-        start: !!dead,
-        discardUndo,
-      });
+    const request = { id: backup.id, target: backup.target, replaces: vm.id, live: !!live };
+    if (dead) return restoreAsVm({ ...request, hostIsDead: true, start: true });
+    const restore = (discardUndo: boolean) => api.backups.restoreBackup({ ...request, discardUndo });
     await restore(false).catch((error) => {
       if (reasonOf(error) !== 'UNDO_EXISTS') throw error;
       confirm(
@@ -46,8 +54,6 @@ function RestoreInPlace({ vm, backup }: { vm: Vm; backup: VmBackup }) {
         () => restore(true),
       );
     });
-    // The VM gets a new id then.
-    if (dead) go('');
   }
   return (
     <FormDialog
@@ -79,15 +85,13 @@ function RestoreAsVm({ backup, isDeleted }: { backup: VmBackup; isDeleted?: bool
   const form = useForm({ name: `${backup.vmName}-restored`, start: isDeleted ? 'after' : '' });
   async function send({ name, start }: typeof form.values) {
     Mistakes.check({ name: !isDeleted && wrongName(name) });
-    await api.backups.restoreBackup({
+    await restoreAsVm({
       id: backup.id,
       target: backup.target,
       newName: isDeleted ? '' : name,
       start: !!start,
       live: start === 'now',
     });
-    // The new VM has no page until the backup is read. The first screen shows the progress.
-    go('');
   }
   return (
     <FormDialog

@@ -172,16 +172,21 @@ mod slow {
         with(NamespaceCluster::build(3), async |cluster| {
             let prepare = format!(
                 "plasmavmc backup target add nas $LAB/nas; echo base >base.raw; truncate -s 8M base.raw; plasmavmc image import base.raw
-                 plasmavmc vm create web --prefer-host {} --memory 64M --vcpus 1 --agent none --replicas 1 --disk image=base,size=8M
+                 plasmavmc vm create web --host {} --memory 64M --vcpus 1 --agent none --replicas 1 --disk image=base,size=8M
                  plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead
                  plasmavmc vm update web --set name=shop --label team=blue
+                 plasmavmc vm create rival --memory 64M --vcpus 1 --agent none --host h1 --apart-from shop
                  plasmavmc vm create front --memory 64M --vcpus 1 --agent none --depends-on shop --stopped",
                 cluster.host_name(2)
             );
             run_script(cluster, 2, &prepare).await?;
             cluster.lab()[2].power_cut()?;
             let restore = "soon refuses host-is-dead plasmavmc --timeout 5s backup restore shop
-                 plasmavmc backup restore shop --host-is-dead; plasmavmc vm export shop out; says base head -c4 out/*.raw
+                 refuses 'add --drop-affinity' plasmavmc backup restore shop --as copy
+                 says 'placement rules are dropped' plasmavmc backup restore shop --as copy --drop-affinity
+                 refuses 'add --drop-affinity' plasmavmc backup restore shop --host-is-dead
+                 refuses 'rule with VM rival' plasmavmc backup restore shop --host-is-dead --drop-affinity --host h1
+                 plasmavmc backup restore shop --host-is-dead --drop-affinity; plasmavmc vm export shop out; says base head -c4 out/*.raw
                  says team=blue plasmavmc vm get shop; says 'remains stopped' plasmavmc backup restore shop
                  plasmavmc vm start shop; plasmavmc vm update front --memory 96M";
             run_script(cluster, 0, restore).await.map(drop)
