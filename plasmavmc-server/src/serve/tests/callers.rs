@@ -149,7 +149,7 @@ async fn streams_of_any_service_count_and_cost_no_other_caller() {
     let other = port.add_user(json!({"name": "other", "role": "viewer"})).await;
     let channel = port.channel().await;
     let method = ("/grpc.health.v1.Health/Watch", NATIVE);
-    let mut open = Vec::new();
+    let (mut open, mut connections) = (Vec::new(), Vec::new());
     let refused = loop {
         let response = call(channel.clone(), &greedy, method, framed(&[]).into()).await;
         if response.headers().contains_key("grpc-status") {
@@ -160,7 +160,11 @@ async fn streams_of_any_service_count_and_cost_no_other_caller() {
     };
     assert_account_is_full(&refused);
     assert!(open.len() >= 500);
-    // Its next connection does not fit either.
+    // A call that waits for its turn needs a window of room, so its refusal may leave enough for two connections.
+    for _ in 0..2 {
+        connections.push(port.channel().await);
+        open.push(call(connections.last().unwrap().clone(), &greedy, method, framed(&[]).into()).await);
+    }
     assert_eq!(port.rest(&greedy, "GET /vms", "").await.0, 429);
     for token in [other.as_str(), ""] {
         assert_eq!(port.rest(token, "GET /vms", "").await.0, 200);
