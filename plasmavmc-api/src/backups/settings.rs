@@ -231,8 +231,10 @@ fn restore_entry(
             ));
         }
         Entry::VmRecord(vm, old) => {
-            let (record, _) = diskless_record(view, old, (*vm, &old.spec().name), RestoreMode::Original)?;
-            return Ok((Some(write.create_vm(record)), None));
+            let name = &old.spec().name;
+            let (record, notes) = diskless_record(view, old, (*vm, name), RestoreMode::Original)?;
+            let note = (!notes.is_empty()).then(|| format!("restores VM {name}: {}", notes.join("; ")));
+            return Ok((Some(write.create_vm(record)), note));
         }
         Entry::Pool(name, pool) => {
             match plasmavmc_core::pools::create(view, name, &crate::pools::with_new_claim(pool))? {

@@ -78,6 +78,27 @@ async fn the_vms_of_an_encrypted_network_are_not_restored_into_a_plain_one() {
     assert_eq!(unused.vms.len(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_restore_of_settings_says_which_disk_it_leaves_out() {
+    use plasmavmc_types::{Disk, DiskLocation, VmRecord, VmRecordFields};
+
+    let old = with_network(false, Some("db")).await.cache.read(ClusterView::clone);
+    let record = old.vm_records().next().unwrap();
+    let device = DiskLocation::File {
+        path: "/dev/sdb".into(),
+    };
+    let disk = Disk::new("data".parse().unwrap(), device, 8);
+    let spec = record.spec().edit(|fields| fields.disks = vec![disk]).unwrap();
+    let saved = VmRecord::from_fields(VmRecordFields::new(record.id(), record.number(), spec)).unwrap();
+    let mut new = with_network(false, None).await.cache.read(ClusterView::clone);
+    let notes = settings::draft_entries(&mut new, &[saved.into()], false).unwrap();
+    assert!(
+        notes[0].starts_with("restores VM db: disk data is left out"),
+        "{notes:?}"
+    );
+    assert!(new.vm_records().next().unwrap().spec().disks.is_empty());
+}
+
 fn backup_of_db(old: &ClusterView) -> BackupManifest {
     let record = old.vm_records().next().unwrap();
     let (id, spec) = (record.id(), record.spec());

@@ -58,9 +58,8 @@ impl AdaptedSpec {
     /// Drops the rules that limit where the VM may run. Preferences stay.
     pub fn drop_affinity(&mut self) -> Result<(), ValidationError> {
         let spec = self.spec.edit(|fields| {
-            if !std::mem::take(&mut fields.affinity.hosts).is_empty() {
-                drop_host_devices(fields, &mut self.notes);
-            }
+            drop_host_devices(fields, &mut self.notes);
+            fields.affinity.hosts.clear();
             fields.affinity.apart_from.clear();
             fields.affinity.together_with.clear();
         })?;
@@ -332,17 +331,16 @@ fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut
         fields.affinity.apart_from.clear();
         notes.push("the rule that keeps it apart from other VMs is dropped, because there is only one host".to_owned());
     }
-    let was_pinned = !fields.affinity.hosts.is_empty();
+    if !matches!(fields.affinity.hosts.as_slice(), [only] if view.host_named(only.as_str()).is_some()) {
+        drop_host_devices(fields, notes);
+    }
     for hosts in [&mut fields.affinity.hosts, &mut fields.affinity.prefer_hosts] {
         let gone = hosts.extract_if(.., |host| view.host_named(host.as_str()).is_none());
         notes.extend(gone.map(|host| format!("the affinity rule for host {host} is dropped: host not found")));
     }
-    if was_pinned && fields.affinity.hosts.is_empty() {
-        drop_host_devices(fields, notes);
-    }
 }
 
-/// On another host than the one that the VM was pinned to, `/dev/sdb` is another disk.
+/// On another host, `/dev/sdb` is another disk. Only a pin to one host ensures that a VM returns to the same host.
 fn drop_host_devices(fields: &mut VmSpecFields, notes: &mut Vec<String>) {
     let is_ambiguous = |disk: &mut Disk| match &disk.location {
         DiskLocation::File { path } => path.starts_with("/dev") && !path.starts_with(DISKS_BY_ID),
@@ -351,7 +349,7 @@ fn drop_host_devices(fields: &mut VmSpecFields, notes: &mut Vec<String>) {
     for Disk { name, location, .. } in fields.disks.extract_if(.., is_ambiguous) {
         fields.boot_order.retain(|device| *device != name);
         notes.push(format!(
-            "disk {name} is left out, because {location} is another device on another host"
+            "disk {name} is left out, because {location} is another device on another host: check it, and add it again"
         ));
     }
 }

@@ -53,20 +53,22 @@ fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
 }
 
 #[test]
-fn a_device_of_a_host_is_left_out_when_the_pin_to_that_host_is_dropped() {
+fn a_device_of_a_host_is_left_out_unless_the_vm_stays_pinned_to_that_host() {
     let view = Cluster::with_hosts(1).view;
     let here = view.host_records().next().unwrap().name().clone();
     let (gone, by_id) = (HostName::new("gone").unwrap(), "/dev/disk/by-id/ata-x-part1");
     for (pin, path, drops_affinity, stays) in [
-        (Some(&here), "/dev/sdb", false, true),
-        (Some(&here), "/dev/sdb", true, false),
-        (Some(&gone), "/dev/sdb", false, false),
-        (None, "/dev/sdb", true, true),
-        (Some(&here), by_id, true, true),
-        (Some(&here), "/srv/data.img", true, true),
+        (vec![&here], "/dev/sdb", false, true),
+        (vec![&here], "/dev/sdb", true, false),
+        (vec![&gone], "/dev/sdb", false, false),
+        (vec![&here, &gone], "/dev/sdb", false, false),
+        (vec![], "/dev/sdb", false, false),
+        (vec![], by_id, false, true),
+        (vec![&here], by_id, true, true),
+        (vec![&here], "/srv/data.img", true, true),
     ] {
         let old = original().edit(|fields| {
-            fields.affinity.hosts = pin.into_iter().cloned().collect();
+            fields.affinity.hosts = pin.iter().copied().cloned().collect();
             fields.disks[1].location = DiskLocation::File { path: path.into() };
         });
         let (old, saved) = (old.unwrap(), ["root".to_owned()].into());
