@@ -57,6 +57,11 @@ impl FromStr for Fingerprint {
     }
 }
 
+/// The default of rcgen is P-384, which makes a TLS handshake about ten times as slow.
+pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// A certificate authority with its key.
 #[derive(Clone)]
 pub struct Authority {
@@ -74,7 +79,7 @@ impl fmt::Debug for Authority {
 impl Authority {
     /// A new one, for a new cluster.
     pub fn generate() -> Result<Self, IdentityError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = ca_certificate_params().self_signed(&key)?;
         Ok(Self {
             certificate: certificate.der().clone(),

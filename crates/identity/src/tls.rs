@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use plasmavmc_types::HostId;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, SanType};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, SanType};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
@@ -30,6 +30,7 @@ use rustls::{
     SignatureScheme,
 };
 
+use crate::authority::generate_key;
 use crate::{Authority, Fingerprint, IdentityError, PublicCertificate};
 
 /// Names a host in its certificate.
@@ -192,7 +193,7 @@ fn load_or_issue_certificate(
 
 /// A new certificate and its key, in PEM.
 fn issue_certificate(authority: &Authority, host: HostId, names: &[String]) -> Result<String, IdentityError> {
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     let mut parameters = CertificateParams::new(names)?;
     let uri = format!("{HOST_URI_PREFIX}{host}").try_into()?;
     parameters.subject_alt_names.push(SanType::URI(uri));
@@ -438,6 +439,16 @@ mod tests {
         };
         let (heard, seen) = tokio::join!(client, server);
         heard.and(seen)
+    }
+
+    #[test]
+    fn the_keys_are_on_the_curve_with_fast_handshakes() {
+        let authority = Authority::generate().unwrap();
+        let host = issue_certificate(&authority, HOST.parse().unwrap(), &[]).unwrap();
+        for pem in [authority.key_pem(), &host[host.find("-----BEGIN PRIVATE").unwrap()..]] {
+            let key = rcgen::KeyPair::from_pem(pem).unwrap();
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
     }
 
     #[tokio::test]
