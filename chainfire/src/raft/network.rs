@@ -24,11 +24,13 @@ use crate::proto::{self, raft_client::RaftClient};
 use crate::state::AppliedState;
 use crate::transport::{self, ConnectOptions};
 use crate::types::{LogId, MemberId, Peer, TypeConfig, Vote};
+use crate::wire;
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// A connection younger than this is kept even if a call fails. It is longer than [`CONNECT_TIMEOUT`]: calls with a shorter
-/// deadline continue an attempt to connect that an earlier call began.
+/// A connection that was opened or has answered within this time is kept even if a call fails: a member that is only
+/// busy gets no faster by a handshake. It is longer than [`CONNECT_TIMEOUT`]: calls with a shorter deadline continue an
+/// attempt to connect that an earlier call began.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(600);
 /// How long a message waits for this member's disk sync before it is sent without the commit index.
 const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(50);
@@ -53,7 +55,8 @@ pub struct PeerPool {
 #[derive(Debug)]
 struct PeerConnection {
     channel: Channel,
-    created_at: Instant,
+    /// When it was opened, or a call was last answered.
+    worked_at: Instant,
 }
 
 impl PeerPool {
@@ -88,7 +91,7 @@ impl PeerPool {
             transport::connect(address, &self.options).map_err(|error| Status::unavailable(error.to_string()))?;
         let connection = PeerConnection {
             channel: channel.clone(),
-            created_at: Instant::now(),
+            worked_at: Instant::now(),
         };
         connections.insert(address.to_owned(), connection);
         Ok(channel)
@@ -103,13 +106,15 @@ impl PeerPool {
 
     /// Checks the outcome of a call. After a connection failure, the next call opens a new connection.
     fn evict_on_error<T>(&self, address: &str, outcome: Result<T, Status>) -> Result<T, Status> {
-        if let Err(status) = &outcome
-            && matches!(
-                status.code(),
-                Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
-            )
-        {
-            self.evict(address);
+        let unanswered = outcome.as_ref().err().filter(|status| !wire::is_store_error(status));
+        match unanswered.map(Status::code) {
+            None => {
+                if let Some(connection) = self.connections.lock().get_mut(address) {
+                    connection.worked_at = Instant::now();
+                }
+            }
+            Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown) => self.evict(address),
+            Some(_) => {}
         }
         outcome
     }
@@ -118,7 +123,7 @@ impl PeerPool {
         let mut connections = self.connections.lock();
         if connections
             .get(address)
-            .is_some_and(|connection| connection.created_at.elapsed() > RECONNECT_INTERVAL)
+            .is_some_and(|connection| connection.worked_at.elapsed() > RECONNECT_INTERVAL)
         {
             connections.remove(address);
         }
@@ -376,5 +381,28 @@ fn rpc_error(status: Status) -> AppendError {
     match status.code() {
         Code::DeadlineExceeded => RPCError::Network(NetworkError::new(&status)),
         _ => unreachable_error(status),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_survives_a_late_call_and_a_refusal_but_not_a_longer_silence() {
+        let (address, runtime) = ("127.0.0.1:1", tokio::runtime::Handle::current());
+        let pool = PeerPool::new(String::new(), runtime, None, false);
+        let is_kept_after = async |time: Duration, outcome: Result<(), Status>| {
+            tokio::time::advance(time).await;
+            drop(pool.evict_on_error(address, outcome));
+            pool.connections.lock().contains_key(address)
+        };
+        pool.channel(address).unwrap();
+        let late = || Err(Status::deadline_exceeded(""));
+        assert!(is_kept_after(RECONNECT_INTERVAL * 10, Ok(())).await);
+        assert!(is_kept_after(RECONNECT_INTERVAL / 2, late()).await);
+        let no_leader = crate::kv::KvError::NoLeader { reason: String::new() };
+        assert!(is_kept_after(RECONNECT_INTERVAL * 10, Err(no_leader.into())).await);
+        assert!(!is_kept_after(RECONNECT_INTERVAL * 2, late()).await);
     }
 }

@@ -9,7 +9,7 @@ mod kv;
 mod status;
 
 pub use command::{decode_txn_response, encode_txn_response, txn_from_command, txn_to_command};
-pub use status::{CallKind, error_from_status, status_from_error};
+pub use status::{CallKind, error_from_status, is_store_error, status_from_error};
 
 /// The maximum size of a request. It is well above every limit of [`crate::kv::Limits`], so that a request that is too
 /// large gets the error of the specific limit.

@@ -158,6 +158,11 @@ impl From<KvError> for Status {
     }
 }
 
+/// Whether a member has answered with this status, so that its connection works.
+pub fn is_store_error(status: &Status) -> bool {
+    status.metadata().contains_key(REASON_KEY)
+}
+
 /// The error that a status contains, or what a status from another source means for a call of this kind.
 pub fn error_from_status(status: &Status, kind: CallKind) -> KvError {
     let metadata = status.metadata();
