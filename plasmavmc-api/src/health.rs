@@ -1,16 +1,16 @@
 //! The problems of the cluster as this server sees them: the list of [`plasmavmc_core::health`], with its history and
 //! with what calls to the other members have shown.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::health::{self, Cause, Goal, History, Kind, Probes, Problem, Subject, UsedDelay};
+use plasmavmc_core::health::{
+    self, Cause, Goal, History, Kind, ProbeAnswer, ProbeSchedule, Probes, Problem, Subject, UsedDelay,
+};
 use plasmavmc_core::problem::BySubject;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::visible::{self, HostState};
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_store::clock::{millis, wall_ms};
@@ -83,36 +83,24 @@ pub fn problems(member: &Member) -> BySubject<Problem> {
     history.observe(found, millis(health.began.elapsed()), wall_ms())
 }
 
-/// Calls the members that send no heartbeats. With `all`, also the others, for their clocks.
-pub async fn probe_members(member: &Member, all: bool) {
-    let members: BTreeMap<HostId, (Address, bool)> = member.backend.read_with_heartbeats(|view, ages| {
-        let is_due = |id| all || visible::host(view, ages, id).state != HostState::Alive;
-        let addresses = peers::member_addresses(view);
-        addresses
-            .map(|(id, _, address)| (id, (address.clone(), is_due(id))))
-            .collect()
+/// Calls the members whose turn it is.
+pub async fn probe_members(member: &Member, schedule: &mut ProbeSchedule, reads_clocks: bool) {
+    let due: Vec<(HostId, Address)> = member.backend.read_with_heartbeats(|view, ages| {
+        let members = peers::member_addresses(view).map(|(id, ..)| id).collect();
+        let round = schedule.next_round((view, ages), &members, &mut member.health.probes.lock(), reads_clocks);
+        let due = peers::member_addresses(view).filter(|(id, ..)| round.contains(id));
+        due.map(|(id, _, address)| (id, address.clone())).collect()
     });
-    let due = members.iter().filter(|(_, (_, is_due))| *is_due);
-    let calls = due.map(|(id, (address, _))| async move {
+    let calls = due.iter().map(|(id, address)| async move {
         let call = |mut server: NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
         let answer = peers::call(&member.tls.client_config, address, RESPONSE_TIMEOUT, call).await;
-        (*id, answer.ok(), wall_ms())
+        let answer = answer.ok().map(|answer| ProbeAnswer {
+            clock_offset_ms: answer.now_ms.wrapping_sub(wall_ms()).cast_signed(),
+            refusal: answer.session_refusal,
+        });
+        member.health.probes.lock().record(*id, answer);
     });
-    let answers = join_all(calls).await;
-    let mut probes = member.health.probes.lock();
-    probes.unreachable.clear();
-    probes.refusals.clear();
-    probes.clock_offsets_ms.retain(|host, _| members.contains_key(host));
-    for (host, answer, at_ms) in answers {
-        let Some(answer) = answer else {
-            probes.unreachable.insert(host);
-            probes.clock_offsets_ms.remove(&host);
-            continue;
-        };
-        let offset_ms = answer.now_ms.wrapping_sub(at_ms).cast_signed();
-        probes.clock_offsets_ms.insert(host, offset_ms);
-        probes.refusals.extend(answer.session_refusal.map(|why| (host, why)));
-    }
+    join_all(calls).await;
 }
 
 /// The problems that a caller may see, the gravest first.

@@ -56,6 +56,7 @@ pub mod ports;
 pub mod problem;
 pub mod reconcile;
 pub mod replicas;
+mod rotation;
 pub mod session;
 pub mod snapshots;
 pub mod stored;

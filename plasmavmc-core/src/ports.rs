@@ -1,7 +1,7 @@
 //! Finds the ports that a firewall blocks between hosts.
 //!
-//! Each host tries the ports of all others ([`probe_targets`]), and reports in its heartbeats which of them keep failing
-//! ([`ProbeFailures`]). [`problems`] turns these reports into texts.
+//! Each host tries the ports of the others ([`probe_targets`]) in turn, and reports in its heartbeats which of them keep
+//! failing ([`ProbeRounds`]). [`problems`] turns these reports into texts.
 //!
 //! Must never: blame a firewall for a host that is down, or for a server that restarts.
 
@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{Address, HostId, HostPort, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};
 
 use crate::problem::{BySubject, Problem, SHORT_DELAY_MS};
-use crate::replicas::{ReplicaSet, join_with_and};
+use crate::replicas::join_with_and;
+use crate::rotation::Rotation;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible::{self, HostState};
 
@@ -61,24 +62,43 @@ pub fn probe_targets(view: &ClusterView, me: HostId) -> Vec<ProbeTarget> {
     targets
 }
 
-/// For each port that failed in the last round of probes: how often it has failed, and the last heartbeat of its host.
-#[derive(Debug, Default)]
-pub struct ProbeFailures(BTreeMap<HostPort, (u32, u64)>);
+/// What a host remembers between its rounds of probes.
+#[derive(Debug)]
+pub struct ProbeRounds {
+    rotation: Rotation,
+    /// For each port that failed in the last round: how often it has failed, and the last heartbeat of its host.
+    failures: BTreeMap<HostPort, (u32, u64)>,
+}
 
-impl ProbeFailures {
+impl ProbeRounds {
+    pub fn new(me: HostId) -> Self {
+        Self {
+            rotation: Rotation::after(me),
+            failures: BTreeMap::new(),
+        }
+    }
+
+    /// The targets of the hosts whose turn it is, and those that failed in the last round.
+    pub fn next_round(&mut self, mut targets: Vec<ProbeTarget>) -> Vec<ProbeTarget> {
+        let hosts = targets.iter().map(|target| target.port.host).collect();
+        let round = self.rotation.next_round(&hosts);
+        targets.retain(|target| round.contains(&target.port.host) || self.failures.contains_key(&target.port));
+        targets
+    }
+
     /// Records the targets that have failed in a round, and returns the ports that count as blocked.
     pub fn record_round(&mut self, failed: &[ProbeTarget]) -> Vec<HostPort> {
         let count = |target: &ProbeTarget| {
-            let failures = match self.0.get(&target.port) {
+            let failures = match self.failures.get(&target.port) {
                 Some((failures, heartbeat)) if *heartbeat == target.heartbeat => *failures,
                 Some((failures, _)) => failures.saturating_add(1),
                 None => 1,
             };
             (target.port, (failures, target.heartbeat))
         };
-        self.0 = failed.iter().map(count).collect();
+        self.failures = failed.iter().map(count).collect();
         let blocked = self
-            .0
+            .failures
             .iter()
             .filter(|(_, (failures, _))| *failures >= BLOCKED_AFTER_FAILURES);
         blocked.map(|(port, _)| *port).collect()
@@ -89,13 +109,15 @@ impl ProbeFailures {
 pub fn problems(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> BySubject<Problem> {
     let is_online = |host: HostId| visible::host(view, heartbeat_ages, host).state == HostState::Alive;
     let mut found = BySubject::<Problem>::new();
+    let disks = replicated_disks(view);
     let mut reporters: BTreeMap<HostPort, Vec<String>> = BTreeMap::new();
     for &host in view.hosts.keys().filter(|host| is_online(**host)) {
         let Some(report) = view.port_report(host) else { continue };
         for port in report.blocked.iter().filter(|port| is_online(port.host)) {
             reporters.entry(*port).or_default().push(view.host_name(host));
         }
-        let shortage = describe_shortage(view, host, report).map(|text| Problem::with_delay(SHORT_DELAY_MS, text));
+        let shortage = describe_shortage(view, host, disks.get(&host).copied().unwrap_or(0), report);
+        let shortage = shortage.map(|text| Problem::with_delay(SHORT_DELAY_MS, text));
         found.extend(shortage.map(|problem| (format!("ports/{host}/shortage"), problem)));
     }
     for (port, mut names) in reporters {
@@ -143,12 +165,18 @@ pub fn blocked_problem(view: &ClusterView, port: HostPort, reporters: &[String])
 }
 
 /// Counts the disks of the VMs that run on the host, too: they become replicas when these VMs move.
-fn describe_shortage(view: &ClusterView, host: HostId, report: &PortReport) -> Option<String> {
-    let sets = view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm));
-    let specs = sets
-        .filter(|set| set.replica(host).is_some())
-        .filter_map(|set| set.spec());
-    let disks: usize = specs.map(|spec| spec.writable_disks().count()).sum();
+/// How many replicated disks each host has.
+fn replicated_disks(view: &ClusterView) -> BTreeMap<HostId, usize> {
+    let mut disks = BTreeMap::new();
+    for vm in view.vms.values() {
+        for (host, record) in vm.replica_hosts().filter_map(|host| Some((host, vm.record.as_ref()?))) {
+            *disks.entry(host).or_default() += record.value.spec().writable_disks().count();
+        }
+    }
+    disks
+}
+
+fn describe_shortage(view: &ClusterView, host: HostId, disks: usize, report: &PortReport) -> Option<String> {
     // One port accepts the probes.
     let capacity = report.replica_ports.len().saturating_sub(1);
     (disks > 0 && disks * 100 >= capacity * NEARLY_FULL_PERCENT).then(|| {
@@ -227,7 +255,7 @@ mod tests {
         ];
         let target = probe_targets(&three_hosts().view, host_id(1)).remove(0);
         for (rounds, expected) in table {
-            let (mut failures, mut blocked) = (ProbeFailures::default(), Vec::new());
+            let (mut failures, mut blocked) = (ProbeRounds::new(host_id(1)), Vec::new());
             for round in rounds {
                 let failed = round.map(|heartbeat| ProbeTarget {
                     heartbeat,
@@ -237,6 +265,20 @@ mod tests {
             }
             assert_eq!(blocked == [target.port], expected, "{rounds:?}");
         }
+    }
+
+    #[test]
+    fn in_a_large_cluster_the_hosts_are_tried_in_turn_and_a_failed_port_in_every_round() {
+        let cluster = (1..=21).fold(Cluster::default(), |cluster, host| with_report(cluster, host, |_| ()));
+        let all = probe_targets(&cluster.view, host_id(1));
+        let (mut rounds, mut tried) = (ProbeRounds::new(host_id(1)), BTreeSet::new());
+        for _ in 0..4 {
+            let round = rounds.next_round(all.clone());
+            assert!(round.len() <= all.len() / 4 + 1 && round.contains(&all[0]), "{round:?}");
+            tried.extend(round.iter().map(|target| target.port));
+            rounds.record_round(&all[..1]);
+        }
+        assert_eq!(tried.len(), all.len());
     }
 
     #[test]

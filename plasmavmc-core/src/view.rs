@@ -100,6 +100,12 @@ impl VmView {
         self.host() == Some(host) || self.migration_to(host).is_some()
     }
 
+    /// The hosts that have a replica of its disks, in any state.
+    pub fn replica_hosts(&self) -> impl Iterator<Item = HostId> {
+        let replicas = self.replicas.iter().filter(|_| self.placement.is_some());
+        replicas.flat_map(|it| it.value.replicas.keys().copied())
+    }
+
     /// The migration, unless the VM's placement has changed since it began.
     pub fn current_migration(&self) -> Option<&Stored<Migration>> {
         let placement = self.placement.as_ref()?;

@@ -11,7 +11,7 @@ use chainfire::kv::Consistency;
 use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver, send_heartbeat};
 use plasmavmc_api::{Member, health};
 use plasmavmc_core::alerts::due_alerts;
-use plasmavmc_core::health::UsedDelay;
+use plasmavmc_core::health::{ProbeSchedule, UsedDelay};
 use plasmavmc_core::problem::BySubject;
 use plasmavmc_core::view::Stored;
 use plasmavmc_kvm::pool_fs;
@@ -111,6 +111,7 @@ impl Alerter {
     /// Keeps the history of the problems on every server, so that each knows since when they last.
     async fn observe(&self) {
         let mut clocks_read_at: Option<Instant> = None;
+        let mut schedule = ProbeSchedule::new(self.member.backend.host);
         // Without the file, the delays only begin again.
         let bytes = pool_fs::run(&self.delays_file, std::fs::read).await.unwrap_or_default();
         let mut stored: BySubject<UsedDelay> = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -121,7 +122,7 @@ impl Alerter {
             if reads_clocks {
                 clocks_read_at = Some(Instant::now());
             }
-            health::probe_members(&self.member, reads_clocks).await;
+            health::probe_members(&self.member, &mut schedule, reads_clocks).await;
             let has_quorum = self.try_sync_cache().await;
             self.member.health.record_quorum(has_quorum);
             if has_quorum {

@@ -2,6 +2,7 @@
 
 use plasmavmc_types::{HostId, HostInfo};
 
+use super::probes::MAX_CLOCK_SKEW_MS;
 use super::{Probes, is_open};
 use crate::failover::history;
 use crate::failover::protection::{parse_replication_warning, planned_absence, replica_gap};
@@ -15,7 +16,6 @@ use crate::vms::visible::{self, HostState, is_host_loss_unconfirmed};
 const LOW_SPACE_PERCENT: [u64; 2] = [15, 18];
 /// Nothing is stored about a reboot of a witness that its own administrator has begun.
 const WITNESS_DELAY_MS: u64 = 130_000;
-const MAX_CLOCK_SKEW_MS: u64 = 30_000;
 /// A host that is out of service on request may stay so. Its VMs have problems of their own.
 const NO_ALERT: u64 = u64::MAX;
 

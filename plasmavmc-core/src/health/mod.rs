@@ -14,10 +14,9 @@
 mod history;
 mod hosts;
 mod power;
+mod probes;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use plasmavmc_types::{HaPolicy, HostId, Operation, OperationState, Task, VmId};
+use plasmavmc_types::{HaPolicy, Operation, OperationState, Task, VmId};
 
 use crate::failover::ha::MIN_VOTERS;
 use crate::failover::protection::{self, CapacityShortfall};
@@ -29,22 +28,12 @@ use crate::vms::visible::{format_duration, is_off};
 
 pub use crate::problem::{Cause, Goal, Kind, Problem, Subject};
 pub use history::{History, UsedDelay};
+pub use probes::{ProbeAnswer, ProbeSchedule, Probes};
 
 /// An operation that has bytes left to transfer counts as stalled if it reports nothing for this long.
 const STALLED_AFTER_MS: u64 = 30 * 60_000;
 /// The same for a step that shows no total, such as a prune. It may be silent for hours although it works.
 const SILENT_STEP_HOURS: u64 = 6;
-
-/// What the store does not contain, because only a call to a member shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Probes {
-    /// The members whose server did not answer.
-    pub unreachable: BTreeSet<HostId>,
-    /// How far the clock of each member is ahead of the caller's.
-    pub clock_offsets_ms: BTreeMap<HostId, i64>,
-    /// Why a host cannot open its session.
-    pub refusals: BTreeMap<HostId, String>,
-}
 
 /// All current problems. `voters` is the number of voting members of the store, and `now_ms` the wall clock.
 pub fn problems(

@@ -279,11 +279,9 @@ impl DiskManager {
     /// Also for VMs that are off, because a swtpm that was taken over does not end. Runs until it is dropped.
     pub(super) async fn limit_tpm_files(&self) {
         let with_tpm = |view: &ClusterView| -> BTreeMap<VmId, ()> {
-            let has_tpm = |vm: VmId| view.vm_record(vm).is_some_and(|record| record.spec().tpm);
-            let vms = view.vms.keys().copied();
-            vms.filter(|vm| has_tpm(*vm) && self.has_files_of(view, *vm))
-                .map(|vm| (vm, ()))
-                .collect()
+            let has_tpm = |vm: &VmId| view.vm_record(*vm).is_some_and(|record| record.spec().tpm);
+            let vms = self.vms_with_files_here(view).filter(has_tpm);
+            vms.map(|vm| (vm, ())).collect()
         };
         self.supervise(
             || self.with_view(with_tpm),

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::replicas::{ReplicaSet, record};
+use plasmavmc_core::replicas::record;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
@@ -488,8 +488,8 @@ pub(super) async fn list_open_exports(parts: &KeeperDeps) -> Result<Vec<(VmId, R
 pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
     let mut watch = StallWatch::default();
     let has_replica = |view: &ClusterView| {
-        let mut all = view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm));
-        all.any(|replica_set| replica_set.primary() != parts.host && replica_set.replica(parts.host).is_some())
+        let mut all = view.vms.values();
+        all.any(|vm| vm.replica_hosts().any(|host| host == parts.host) && vm.host() != Some(parts.host))
     };
     loop {
         sleep(watch.pause()).await;

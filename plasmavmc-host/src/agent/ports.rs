@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
-use plasmavmc_core::ports::{ProbeFailures, ProbeTarget, probe_targets};
+use plasmavmc_core::ports::{ProbeRounds, ProbeTarget, probe_targets};
 use plasmavmc_kvm::storage_daemon::{ReplicaError, listen_for_probes};
 use plasmavmc_net::{UdpResponder, probe_udp};
 use plasmavmc_store::chain::error_chain;
@@ -76,16 +76,16 @@ impl PortProber {
     async fn run(mut self, sender: watch::Sender<PortStatus>) {
         let mut revision = self.cache.revision();
         while self.cluster_address().is_none() && revision.changed().await.is_ok() {}
-        let (mut failures, mut ticks) = (ProbeFailures::default(), interval(PROBE_INTERVAL));
+        let (mut rounds, mut ticks) = (ProbeRounds::new(self.host), interval(PROBE_INTERVAL));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             self.answer_probes().await;
             send_if_changed(&sender, self.status.clone());
-            let targets = self.cache.read(|view| probe_targets(view, self.host));
+            let targets = rounds.next_round(self.cache.read(|view| probe_targets(view, self.host)));
             let own = self.udp.as_ref().map(|(address, _)| *address);
             let failed = probe_all(targets, own, &mut self.addresses).await;
-            self.status.report.blocked = failures.record_round(&failed);
+            self.status.report.blocked = rounds.record_round(&failed);
             send_if_changed(&sender, self.status.clone());
         }
     }

@@ -17,7 +17,7 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::space::{self, PoolSpaces};
 use plasmavmc_core::snapshots::{needed_tags, scrub};
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{next_tick, wall_ms};
 use plasmavmc_store::task;
@@ -119,7 +119,7 @@ impl DiskManager {
         loop {
             let pools = self.pool_spaces().await;
             let mut vms: BTreeSet<VmId> = self.running_vms().into_iter().collect();
-            self.with_view(|view| vms.extend(view.vms.keys().filter(|vm| self.has_files_of(view, **vm))));
+            self.with_view(|view| vms.extend(self.vms_with_files_here(view)));
             // Its task ends by itself, so that no step is cut short.
             self.owners.inboxes.lock().retain(|vm, inbox| {
                 if !vms.contains(vm) {
@@ -163,9 +163,10 @@ impl DiskManager {
         }
     }
 
-    pub(super) fn has_files_of(&self, view: &ClusterView, vm: VmId) -> bool {
-        view.vms.get(&vm).is_some_and(|vm| vm.involves_host(self.host))
-            || ReplicaSet::for_vm(view, vm).is_some_and(|set| set.replica(self.host).is_some())
+    /// This goes through all VMs of the cluster several times a second, so it looks nothing up.
+    pub(super) fn vms_with_files_here(&self, view: &ClusterView) -> impl Iterator<Item = VmId> {
+        let is_here = |vm: &VmView| vm.involves_host(self.host) || vm.replica_hosts().any(|host| host == self.host);
+        view.vms.iter().filter(move |(_, vm)| is_here(vm)).map(|(id, _)| *id)
     }
 
     fn scrub_days(&self) -> u32 {
