@@ -142,7 +142,7 @@ fn a_guard_that_hangs_is_a_warning_until_it_is_killed() {
 }
 
 /// Polls conditions that no event reports.
-async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+pub(super) async fn eventually(what: &str, is_so: impl Fn() -> bool) {
     let look = async {
         while !is_so() {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -39,6 +39,7 @@ use crate::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool};
 
 pub const SOON: Duration = Duration::from_secs(20);
 const END: Duration = Duration::from_secs(20);
+pub const QEMU_WRAPPER: &str = "slow-qemu";
 
 pub struct TestHost {
     pub directory: PathBuf,
@@ -156,10 +157,13 @@ impl TestHost {
     }
 
     async fn set_up(&self, is_shared: bool) -> (Arc<Hypervisor>, AgentConfig) {
+        let wrapper = self.directory.join(QEMU_WRAPPER);
         let kvm = Arc::new(Hypervisor {
             vms: self.vms(),
             guard_client: GuardClient::new(self.directory.join("guard"), guard_binary()),
-            qemu: InstalledQemu::find(None).await.unwrap(),
+            qemu: InstalledQemu::find(wrapper.exists().then_some(&*wrapper))
+                .await
+                .unwrap(),
         });
         let pool = LocalPool {
             ceph: None,
@@ -173,6 +177,18 @@ impl TestHost {
             ..AgentConfig::with_state_dir(&self.directory)
         };
         (kvm, config)
+    }
+
+    /// The QEMUs of later host agents stop before they have begun, until they get SIGCONT.
+    pub async fn hold_starts(&self) {
+        let (qemu, wrapper) = (
+            InstalledQemu::find(None).await.unwrap(),
+            self.directory.join(QEMU_WRAPPER),
+        );
+        let hold = r#"case "$*" in *qmp.sock*) kill -STOP $$;; esac"#;
+        let script = format!("#!/bin/sh\n{hold}\nexec {} \"$@\"\n", qemu.program().display());
+        std::fs::write(&wrapper, script).unwrap();
+        std::fs::set_permissions(wrapper, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     }
 
     /// The provisioner of a host agent, without the agent.

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use plasmavmc_disks::pools::Pools;
 use plasmavmc_guard::client::Client;
-use plasmavmc_store::{Entry, Transaction};
+use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{
     BootId, DesiredPower, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HeartbeatSequence,
     HostCapacity, HostId, HostInfo, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName,
-    Session, SessionState, ShortName, Usage, VmId,
+    RestartPolicy, Session, SessionState, ShortName, Usage, VmId,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
 
-use super::place::{SOON, TestHost, at_a_place, small_with};
+use super::contact::eventually;
+use super::place::{QEMU_WRAPPER, SOON, TestHost, at_a_place, small_with};
 use crate::agent::LocalPool;
 use crate::agent::probe::SharedPoolProbes;
 
@@ -108,6 +110,55 @@ fn a_leased_vm_is_claimed_beside_its_disks_and_waits_below_a_higher_claim() {
         assert!(place.qemus().is_empty());
         std::fs::remove_file(claims.join("2")).unwrap();
         place.until_running(vm).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_qemu_that_is_frozen_during_its_start_is_replaced_and_has_not_crashed() {
+    at_a_place(async |place| {
+        let _neighbour = neighbour(&place).await;
+        place.hold_starts().await;
+        let agent = place.agent_of(true, 3).await;
+        let offers = |view: &plasmavmc_core::view::ClusterView| {
+            let heartbeat = view.hosts.get(&place.host)?.heartbeat.as_ref()?;
+            (heartbeat.value.facts.shared_pools == [pool()]).then_some(())
+        };
+        place.until("offering its pool", SOON, offers).await;
+        let spec = small_with("some", |fields| fields.restart = RestartPolicy::Never);
+        let (vm, _) = place.create(spec).await;
+        let is_stopped =
+            |pid: &Pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") T "));
+        let held = || place.processes_named(QEMU_WRAPPER).into_iter().find(is_stopped);
+        eventually("held", || held().is_some()).await;
+        assert!(is_held(&place, vm).await);
+
+        // While another instance has the session, the lease is not renewed.
+        let session = place
+            .cache
+            .read(|view| view.hosts[&place.host].session.clone())
+            .unwrap();
+        let taken = Session {
+            instance: InstanceNonce::from_uuid(Uuid::new_v4()),
+            ..session.value
+        };
+        let write = Transaction::new().expect(Key::Session(place.host), session.revision);
+        let revision = place.write(write.put(Entry::Session(place.host, taken))).await;
+        eventually("killed", || held().is_none()).await;
+        let write = Transaction::new().expect(Key::Session(place.host), revision);
+        place
+            .write(write.put(Entry::Session(place.host, session.value.fenced())))
+            .await;
+        let runs_when_released = || {
+            // An error means that the process has ended.
+            let _ = held().map(|pid| kill_process(pid, Signal::CONT));
+            place
+                .status(vm)
+                .is_some_and(|it| it.value.state == ObservedState::Running)
+        };
+        eventually("started again", runs_when_released).await;
+        let running = place.until_running(vm).await;
+        assert!(running.leased && running.crashes_at_ms.is_empty(), "{running:?}");
         agent.stop().await;
     });
 }

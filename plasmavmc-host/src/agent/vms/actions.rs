@@ -386,6 +386,9 @@ impl VmManager {
             _state_watcher: Some(watching),
             agent_probe: None,
         });
+        if entry.frozen_attempt.take() == Some(attempt) {
+            self.on_frozen(vm, attempt);
+        }
         self.dirty.insert(vm);
         tracing::debug!(%vm, %attempt, pid, "tracking the QEMU process");
     }

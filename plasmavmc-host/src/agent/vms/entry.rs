@@ -82,6 +82,8 @@ pub struct VmEntry {
     pub starts_paused: bool,
     /// Aborts the start in progress, if there is one.
     pub abort_launch: CancellationToken,
+    /// The attempt whose process the guard has frozen before it was tracked.
+    pub frozen_attempt: Option<AttemptId>,
     pub launch_failed: Option<LaunchFailure>,
     /// The last attempt whose QEMU could not be killed, and why.
     pub kill_failed: Option<(AttemptId, String)>,

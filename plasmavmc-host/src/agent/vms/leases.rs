@@ -62,6 +62,12 @@ impl VmManager {
     /// The guard has frozen the VM.
     pub(super) fn on_frozen(&mut self, vm: VmId, attempt: AttemptId) {
         let Some(machine) = self.find_machine(vm, attempt) else {
+            // Only a tracked machine is thawed, and a start would wait for this QEMU until that counts as a crash. Its
+            // guest has not run yet, so it is started again when there is a lease.
+            if let Some(entry) = self.entries.get_mut(&vm) {
+                entry.frozen_attempt = Some(attempt);
+                entry.abort_launch.cancel();
+            }
             return;
         };
         self.spawn_lease_action(vm, LeaseActivity::Freezing, async move {

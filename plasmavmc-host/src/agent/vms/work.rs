@@ -153,7 +153,9 @@ pub async fn start_qemu(
         plan.resources.copies |= is_replicated;
         let bystanders = provisioner.list_bystanders(start.id, &start.spec).await?;
         let machine = failpoint::LAUNCH.wrap(launch(&provisioner.kvm, plan)).await?;
-        if let Err(error) = record_launch(&provisioner, &start, &machine, &bystanders).await {
+        let recorded = record_launch(&provisioner, &start, &machine, &bystanders).await;
+        // An abort may already have killed QEMU, and its exit must not count as a crash.
+        if let Some(error) = recorded.err().or(abort.is_cancelled().then_some(StartError::Cancelled)) {
             machine.kill().await?;
             return Err(error);
         }
