@@ -58,6 +58,8 @@ impl MachineTask {
     }
 
     pub(super) fn mark_frozen(&mut self, reply_to: ReplySender) {
+        // QEMU may have answered an earlier thaw already. That says nothing about this freeze.
+        self.thaw = None;
         self.state.send_if_modified(|state| {
             let is_new = !state.frozen && !state.phase.is_gone();
             state.frozen |= is_new;

@@ -29,6 +29,28 @@ fn a_thaw_waits_for_a_change_of_replicas() {
 }
 
 #[test]
+fn a_thaw_does_not_end_a_later_freeze() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("twice", "", |_| {})?).await?;
+        machine.cont().await?;
+        machine.freeze().await?;
+        let (changing, mut state) = (machine.inhibit_user_pause().await, machine.state());
+        let freeze_again = async {
+            timeout(SOON, state.wait_for(|state| state.thawing)).await??;
+            machine.mark_frozen().await?;
+            drop(changing);
+            anyhow::Ok(())
+        };
+        let (thawed, frozen) = tokio::join!(machine.thaw(), freeze_again);
+        frozen?;
+        assert!(thawed.is_err() && machine.state().borrow().frozen);
+        machine.thaw().await?;
+        until(&machine, "running", SOON, |state| state.phase == QemuPhase::Running).await;
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_short_freeze_delays_a_change_of_layers_and_is_not_blamed_on_qemu() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("frozen", "", |_| {})?).await?;
