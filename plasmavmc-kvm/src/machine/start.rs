@@ -297,13 +297,15 @@ async fn await_monitor(path: std::path::PathBuf, pid: i32) -> Result<ConnectedMo
 }
 
 async fn retry_connect_monitor(path: &std::path::Path) -> Result<ConnectedMonitor, ConnectError> {
-    let deadline = Instant::now() + timeouts::QMP_GREETING;
+    let begun = Instant::now();
+    let deadline = begun + timeouts::QMP_GREETING;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         match connect_monitor(path, left).await {
             // The socket does not exist yet, or QEMU does not listen yet.
             Err(ConnectError::Socket(_)) if Instant::now() < deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                // On a busy host, the server must not take the processor from the QEMUs that it waits for.
+                tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 32)).await;
             }
             reached => return reached,
         }
