@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use plasmavmc_proto::api::{DirectBoot, SetHostZoneRequest, Vm, WatchOverviewRequest, vm::State};
+use plasmavmc_proto::api::{CreateVmRequest, DirectBoot, SetHostZoneRequest, Vm, WatchOverviewRequest, vm::State};
 use serde::Serialize;
+use tonic::{Code, Status};
 
 use crate::failover::{QemuSampler, create_leased, ha_vm_request, leader};
-use crate::lab::cluster::{NamespaceCluster, private_nic, until};
+use crate::lab::cluster::{Client, NamespaceCluster, private_nic, until};
 use crate::lab::stats::{median, process_cpu_time, process_rss_mb};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -108,6 +109,31 @@ fn halting_kernel() -> Vec<u8> {
     kernel
 }
 
+/// Creating VMs fills the processors that all servers share, so the leader may change. Then the request is repeated, as
+/// the API advises.
+async fn create_despite_elections(client: &Client, mut request: CreateVmRequest) -> Result<()> {
+    request.request_id.clone_from(&request.name);
+    until("a definite answer", TIMEOUT, async || {
+        let created = match request.powered_off {
+            false => create_leased(client, request.clone()).await,
+            true => client.create_vm(request.clone()).await.map_err(Into::into),
+        };
+        match created.as_ref().err().and_then(|error| error.downcast_ref::<Status>()) {
+            Some(status)
+                if matches!(
+                    status.code(),
+                    Code::Unknown | Code::Unavailable | Code::DeadlineExceeded
+                ) =>
+            {
+                eprintln!("creating {} again: {}", request.name, status.message());
+                Err(status.to_string())
+            }
+            _ => Ok(created.map(drop)),
+        }
+    })
+    .await?
+}
+
 struct Fleet<'a> {
     cluster: &'a NamespaceCluster,
     hosts: usize,
@@ -136,10 +162,7 @@ impl Fleet<'_> {
                 kernel: kernel.display().to_string(),
                 ..DirectBoot::default()
             });
-            match rank < options.running_per_host {
-                true => create_leased(client, request).await.map(drop),
-                false => Ok(client.create_vm(request).await.map(drop)?),
-            }
+            create_despite_elections(client, request).await
         };
         stream::iter(numbers)
             .map(create)
