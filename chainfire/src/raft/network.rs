@@ -23,7 +23,7 @@ use crate::log::SyncGate;
 use crate::proto::{self, raft_client::RaftClient};
 use crate::state::AppliedState;
 use crate::transport::{self, ConnectOptions};
-use crate::types::{LogId, MemberId, Peer, TypeConfig, Vote};
+use crate::types::{Entry, LogId, MemberId, Peer, TypeConfig, Vote};
 use crate::wire;
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
@@ -40,6 +40,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const LEARNER_PACE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// A learner that is sent this many entries at once is catching up, and is not paced.
 const CATCH_UP_ENTRIES: usize = 32;
+/// Before this many entries are sent to a member that may have them, it is asked.
+const ASK_FIRST_ENTRIES: usize = 16;
 
 type AppendError = RPCError<MemberId, Peer, RaftError<MemberId>>;
 
@@ -208,6 +210,7 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetworkFactory {
             gate: self.gate.clone(),
             contact: Arc::clone(&self.contact),
             state: self.state.clone(),
+            continues_after: None,
         }
     }
 }
@@ -221,6 +224,8 @@ pub struct PeerNetwork {
     gate: SyncGate,
     contact: Arc<LeaderContact>,
     state: AppliedState,
+    /// The member is known or expected to lack the entries after this one.
+    continues_after: Option<LogId>,
 }
 
 impl PeerNetwork {
@@ -249,6 +254,35 @@ impl PeerNetwork {
         (LEARNER_PACE_PER_MEMBER * members).min(timeout * 2 / 5)
     }
 
+    /// Sends these entries, with the vote and the commit index of `rpc`.
+    async fn send_append(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+        prev: Option<LogId>,
+        entries: &[Entry],
+        deadline: Instant,
+    ) -> Result<AppendEntriesResponse<MemberId>, AppendError> {
+        let committed = self.synced_commit_index(rpc.leader_commit).await;
+        let request = proto::AppendRequest {
+            cluster_id: self.peers.cluster_id.clone(),
+            to: self.target,
+            vote: Some(proto::Vote::from(rpc.vote)),
+            prev: prev.map(proto::LogId::from),
+            entries: entries.iter().map(proto::Entry::from).collect(),
+            committed: committed.map(proto::LogId::from),
+            must_have: self.required_log_id(),
+        };
+        let mut client = self.peers.client(&self.address).map_err(unreachable_error)?;
+        let reply = self
+            .peers
+            .call_with_deadline(&self.address, deadline, client.append(request))
+            .await
+            .map_err(rpc_error)?;
+        self.check_response_term(rpc.vote, reply.vote)
+            .map_err(unreachable_error)?;
+        decode_append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
+    }
+
     /// Rejects a response with an implausible term.
     fn check_response_term(&self, sent: Vote, received: Option<proto::Vote>) -> Result<(), Status> {
         let vote = Vote::from(received.unwrap_or_default());
@@ -270,28 +304,24 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         }
         let deadline = Instant::now() + option.hard_ttl();
         let paced_until = Instant::now() + self.pace(rpc.entries.len(), option.hard_ttl());
-        let committed = self.synced_commit_index(rpc.leader_commit).await;
-        let request = proto::AppendRequest {
-            cluster_id: self.peers.cluster_id.clone(),
-            to: self.target,
-            vote: Some(proto::Vote::from(rpc.vote)),
-            prev: rpc.prev_log_id.map(proto::LogId::from),
-            entries: rpc.entries.iter().map(proto::Entry::from).collect(),
-            committed: committed.map(proto::LogId::from),
-            must_have: self.required_log_id(),
-        };
-        let mut client = self.peers.client(&self.address).map_err(unreachable_error)?;
-        let reply = self
-            .peers
-            .call_with_deadline(&self.address, deadline, client.append(request))
-            .await
-            .map_err(rpc_error)?;
-        self.check_response_term(rpc.vote, reply.vote)
-            .map_err(unreachable_error)?;
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        if rpc.entries.len() >= ASK_FIRST_ENTRIES && rpc.prev_log_id != self.continues_after {
+            // A new leader searches for the end of each member's log, and openraft attaches entries to every step.
+            // With fifty members, sending those would keep the leader busy until it has lost its quorum.
+            match self.send_append(&rpc, last, &[], deadline).await? {
+                AppendEntriesResponse::Conflict => self.continues_after = rpc.prev_log_id,
+                // A member that has the last entry has all before it.
+                other => return Ok(other),
+            }
+        }
+        let response = self.send_append(&rpc, rpc.prev_log_id, &rpc.entries, deadline).await?;
+        if last.is_some() && matches!(response, AppendEntriesResponse::Success) {
+            self.continues_after = last;
+        }
         if Instant::now() < paced_until {
             tokio::time::sleep_until(paced_until).await;
         }
-        decode_append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
+        Ok(response)
     }
 
     async fn vote(

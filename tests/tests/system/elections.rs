@@ -1,10 +1,12 @@
-//! An election in which every vote takes long to be synced.
+//! What an election costs, also if every vote takes long to be synced.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use chainfire::kv::{Key, Value};
+use plasmavmc_tests::lab::cluster::until;
 use plasmavmc_tests::lab::hosts::Lab;
-use plasmavmc_tests::lab::store::{ExpectedCluster, StoreCluster, await_agreement};
+use plasmavmc_tests::lab::store::{ExpectedCluster, MemberClient, StoreCluster, await_agreement};
 
 /// Longer than a candidate's first timeout, and shorter than the limit for a vote.
 const SYNC_MS: u64 = 400;
@@ -60,6 +62,49 @@ async fn elected_on_slow_disks(lab: &Lab) -> Result<()> {
         fleet.restart(leader)?;
     }
     Ok(())
+}
+
+/// What the network cards of a member's host have received.
+fn received_bytes(fleet: &StoreCluster<'_>, host: usize) -> Result<usize> {
+    let table = std::fs::read_to_string(format!("/proc/{}/net/dev", fleet.process(host)?.pid()))?;
+    let first_number = |line: &str| line.split_once(':')?.1.split_whitespace().next()?.parse::<usize>().ok();
+    Ok(table.lines().filter_map(first_number).sum())
+}
+
+#[test]
+fn a_new_leader_does_not_send_the_entries_that_a_member_has() {
+    const ENTRY_BYTES: usize = 4096;
+    let lab = Lab::with_hosts(3).unwrap();
+    let outcome = lab.run_with(async || {
+        let fleet = StoreCluster::bootstrap(&lab, 3, Vec::new()).await?;
+        let (key, value) = (Key::from("/key"), Value::from(vec![7; ENTRY_BYTES]));
+        let put = async |client: &MemberClient| {
+            let put = async || client.put(&key, &value).await.map_err(|error| format!("{error:?}"));
+            until("a write", ELECTED_TIMEOUT, put).await
+        };
+        let client = fleet.admin_client(0)?;
+        for _ in 0..1000 {
+            put(&client).await?;
+        }
+        let expected = ExpectedCluster {
+            voters: 3,
+            same_state: true,
+        };
+        fleet.await_converged(expected, ELECTED_TIMEOUT).await?;
+        let leader = fleet.leader().await.context("a leader")?;
+        let survivors = [(leader + 1) % 3, (leader + 2) % 3];
+        let received =
+            || Ok::<_, anyhow::Error>(received_bytes(&fleet, survivors[0])? + received_bytes(&fleet, survivors[1])?);
+        let before = received()?;
+        fleet.kill(leader);
+        put(&fleet.admin_client(survivors[0])?).await?;
+        let entries = (received()? - before) / ENTRY_BYTES;
+        println!("the election cost as much as {entries} entries");
+        // Each step of the search for the end of the log had 64.
+        ensure!(entries < 128, "the survivors received as much as {entries} entries");
+        anyhow::Ok(())
+    });
+    outcome.unwrap();
 }
 
 mod slow {
