@@ -41,7 +41,7 @@ pub enum HostAction {
     },
     /// Remove the volumes of a deleted VM.
     RemoveDisks { vm: VmId, attempt: AttemptId },
-    /// Let the guest execute. If QEMU does not do it, kill that machine, which counts as a crash.
+    /// Let the guest execute. If QEMU does not do it, this is tried again.
     Cont { vm: VmId, attempt: AttemptId },
     /// Start a QEMU configured like that of the migration's source, waiting for the incoming memory.
     ReceiveMigration {

@@ -5,7 +5,7 @@ use plasmavmc_types::{
     VmStatusFields,
 };
 
-use super::input::{HostSnapshot, HostVm, LocalVmState, MachinePhase, ObservedMachine, OwnSession};
+use super::input::{HostSnapshot, HostVm, LaunchFailure, LocalVmState, MachinePhase, ObservedMachine, OwnSession};
 use super::{HostAction, HostWrite, WriteKind};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
@@ -111,6 +111,13 @@ impl<'a> PlacedVm<'a> {
     /// The machine of the claimed attempt, if its process exists.
     pub fn live_machine(&self) -> Option<&'a ObservedMachine> {
         self.machine().and_then(|_| self.context.live_machine())
+    }
+
+    /// Why the claimed attempt could not be launched.
+    pub fn launch_failure(&self) -> Option<&'a LaunchFailure> {
+        let attempt = self.status()?.value.attempt;
+        let failure = self.context.local.launch_failure.as_ref();
+        failure.filter(|failure| failure.attempt == attempt)
     }
 
     pub fn should_run(&self) -> bool {

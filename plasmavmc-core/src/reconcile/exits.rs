@@ -6,6 +6,7 @@ use plasmavmc_types::{
 };
 
 use super::context::PlacedVm;
+use super::input::{LaunchFailure, LaunchFailureKind};
 use super::report::advance_start_operations;
 use super::{HostAction, WriteKind, disk_space, hang, kill};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
@@ -28,11 +29,8 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     if !placed.should_run_here() || is_stopped_to_start {
         return record_stop(placed, Some(exit));
     }
-    if let Some(what) = kill::lost_storage_reason(placed).filter(|_| exit == QemuExit::Killed) {
-        return record_crash(placed, what, "", Some(exit));
-    }
-    if exit == QemuExit::Killed && hang::is_declared_hung(status) {
-        return record_crash(placed, hang::HUNG_MESSAGE, log_tail, Some(exit));
+    if exit == QemuExit::Killed {
+        return record_kill(placed, status, log_tail);
     }
     if !matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped) {
         return record_crash(placed, &format!("QEMU {}", exit), log_tail, Some(exit));
@@ -48,6 +46,37 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     );
     let change = finish_stop_operations(placed, placed.put_status(change, next));
     Some(placed.write_action(WriteKind::Report, change))
+}
+
+/// Only this host kills a QEMU on request. That is a crash only if something was wrong with the VM. The order for any
+/// other kill may have ended by now, because QEMU was slow to exit, or because there was no quorum to report it.
+fn record_kill(placed: &PlacedVm<'_>, status: &VmStatus, log_tail: &str) -> Option<HostAction> {
+    let exit = Some(QemuExit::Killed);
+    if let Some(what) = kill::lost_storage_reason(placed) {
+        return record_crash(placed, what, "", exit);
+    }
+    if hang::is_declared_hung(status) {
+        return record_crash(placed, hang::HUNG_MESSAGE, log_tail, exit);
+    }
+    match (&status.state, placed.launch_failure()) {
+        // A failed launch kills its QEMU, which is adopted if it is slow to exit.
+        (ObservedState::Starting, Some(failure)) => record_launch_failure(placed, failure),
+        // The pause keeps a cause that remains from starting one QEMU after the other.
+        (ObservedState::Starting, None) => {
+            record_start_blocked(placed, conditions::WAITING_FOR_RESOURCE, "its start was cancelled")
+        }
+        _ => record_stop(placed, exit),
+    }
+}
+
+pub(super) fn record_launch_failure(placed: &PlacedVm<'_>, failure: &LaunchFailure) -> Option<HostAction> {
+    let text = &failure.text;
+    match failure.kind {
+        LaunchFailureKind::Refused => record_failure(placed, text, None, placed.status()?.value.crashes_at_ms.clone()),
+        LaunchFailureKind::ResourceBusy => record_start_blocked(placed, conditions::WAITING_FOR_RESOURCE, text),
+        LaunchFailureKind::NoDisks => record_start_blocked(placed, conditions::NO_DISKS, text),
+        LaunchFailureKind::Transient => record_crash(placed, "QEMU failed to start", text, None),
+    }
 }
 
 /// Nothing of the VM is left, as expected.
@@ -91,12 +120,6 @@ pub(super) fn record_crash(
         }
         RestartDecision::GiveUp { reason } => record_failure(placed, &format!("{reason}; {message}"), exit, crashes),
     }
-}
-
-/// This host cannot provide what the VM needs.
-pub(super) fn record_start_refusal(placed: &PlacedVm<'_>, text: &str) -> Option<HostAction> {
-    let crashes = placed.status()?.value.crashes_at_ms.clone();
-    record_failure(placed, text, None, crashes)
 }
 
 /// Something else holds a resource that the VM needs; the start is retried soon.

@@ -7,7 +7,7 @@ use plasmavmc_types::{
 
 use super::commands::GUEST_SHUTDOWN_GRACE_MS;
 use super::context::{PlacedVm, is_exit_recorded};
-use super::input::{LaunchFailureKind, MachineActivity, MachinePhase, ObservedMachine};
+use super::input::{MachineActivity, MachinePhase, ObservedMachine};
 use super::start::retry_soon;
 use super::{HostAction, devices, disk_space, exits, hang, migrate};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
@@ -34,8 +34,7 @@ pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
             _ => report_live_machine(placed, status, machine),
         };
     }
-    let failure = placed.context.local.launch_failure.as_ref();
-    let failure = failure.filter(|failure| failure.attempt == status.attempt);
+    let failure = placed.launch_failure();
     if let Some(failure) = failure.filter(|_| placed.context.local.activity == Some(MachineActivity::Launch)) {
         let text = format!("its start is cancelled, but QEMU could not be killed: {}", failure.text);
         return report_stray_process(placed, status, text);
@@ -54,14 +53,7 @@ pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return report_stray_process(placed, status, text);
     }
     if let Some(failure) = failure.filter(|_| !is_exit_recorded(status)) {
-        return match failure.kind {
-            LaunchFailureKind::Refused => exits::record_start_refusal(placed, &failure.text),
-            LaunchFailureKind::ResourceBusy => {
-                exits::record_start_blocked(placed, conditions::WAITING_FOR_RESOURCE, &failure.text)
-            }
-            LaunchFailureKind::NoDisks => exits::record_start_blocked(placed, conditions::NO_DISKS, &failure.text),
-            LaunchFailureKind::Transient => exits::record_crash(placed, "QEMU failed to start", &failure.text, None),
-        };
+        return exits::record_launch_failure(placed, failure);
     }
     match &status.state {
         ObservedState::Stopped => None,

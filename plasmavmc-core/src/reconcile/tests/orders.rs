@@ -372,6 +372,19 @@ fn a_forced_restart_pulls_the_plug_once() {
 }
 
 #[test]
+fn a_forced_restart_that_was_given_up_before_qemu_exited_is_no_crash() {
+    let kind = OperationKind::Restart { force: true };
+    let taken = ReconcileFixture::running().ordered(kind).written("take running");
+    let failed = OperationState::Failed(Reason::GuestDidNotPowerOff.error("too slow"));
+    let late = taken
+        .cluster(|cluster| cluster.with_custom_operation(1, 1, kind, |restart| restart.state = failed))
+        .gone(QemuExit::Killed)
+        .written("report stopped");
+    assert_eq!(late.power(), DesiredPower::On);
+    late.cleared().check("claim starting");
+}
+
+#[test]
 fn a_guest_that_goes_down_after_its_restart_was_given_up_is_started_again() {
     let going = ReconcileFixture::running()
         .ordered(RESTART)

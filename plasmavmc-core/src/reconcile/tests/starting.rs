@@ -257,6 +257,43 @@ fn a_launch_that_came_to_nothing_is_told_by_its_kind() {
 }
 
 #[test]
+fn an_aborted_start_whose_qemu_is_slow_to_exit_has_not_crashed() {
+    let aborted = |state: ObservedState| {
+        let cluster = Cluster::with_hosts(1).with_vm(1).change_vm(1, |record| {
+            let spec = record.spec().edit(|fields| fields.restart = RestartPolicy::Never);
+            record.with_spec(spec.unwrap()).unwrap()
+        });
+        ReconcileFixture::of(cluster.with_placement(1, 1).with_vm_state(1, state)).local(|local| {
+            local.launch_failure = Some(LaunchFailure {
+                attempt: attempt_id(1),
+                kind: LaunchFailureKind::ResourceBusy,
+                text: "the start was cancelled".to_owned(),
+            });
+        })
+    };
+    let killed = MachinePhase::Exited(QemuExit::Killed);
+    // After a restart, the server does not know why the launch has failed.
+    let restarted = aborted(ObservedState::Starting).local(|local| local.launch_failure = None);
+    for aborted in [aborted(ObservedState::Starting), restarted] {
+        let waits = aborted.seen(killed).written("report starting");
+        assert!(waits.has_condition(WAITING_FOR_RESOURCE));
+        waits.check("clear");
+        let cleared = waits.local(|local| local.machine = None);
+        cleared.at(NOW_MS + 500).check("claim starting");
+    }
+    aborted(ObservedState::Frozen).seen(killed).check("report stopped");
+    // These are crashes: QEMU has died by itself, or its launch has failed for a reason of its own.
+    let died = MachinePhase::Exited(QemuExit::Signal(11));
+    aborted(ObservedState::Starting).seen(died).check("report failed");
+    let failed = aborted(ObservedState::Starting)
+        .local(|local| local.launch_failure.as_mut().unwrap().kind = LaunchFailureKind::Transient);
+    failed.clone().seen(killed).check("report failed");
+    // Unless the host is about to be switched off.
+    let departs = |cluster: Cluster| cluster.with_departing_host(1, plasmavmc_types::DeparturePolicy::Move, NOW_MS);
+    failed.cluster(departs).seen(killed).check("report stopped");
+}
+
+#[test]
 fn a_vm_whose_storage_hangs_waits_without_a_word_and_can_be_stopped() {
     let waits = Cluster::with_hosts(1)
         .with_vm(1)

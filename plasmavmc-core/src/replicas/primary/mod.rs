@@ -204,7 +204,7 @@ fn next_running_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<P
 }
 
 /// Takes the local replica out of the set, while `successor` has every write. The leader then places the VM by its
-/// rules. The guest stays paused until then: a kill would count as a crash.
+/// rules. The guest stays paused until then: after a kill, this host would try to start it again.
 fn give_up_failed_disk(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAction> {
     let replica_set = input.set;
     let mut next = replica_set.next_record()?;
