@@ -26,7 +26,10 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
                 && matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped | QemuExit::Unseen)
         }
     };
-    if !placed.should_run_here() || is_stopped_to_start {
+    // The shutdown of the host may have been cancelled since, or may have expired while there was no quorum.
+    let is_stopped_for_host =
+        exit == QemuExit::Stopped && placed.context.local.stopped_for_shutdown == Some(status.attempt);
+    if !placed.should_run_here() || is_stopped_to_start || is_stopped_for_host {
         return record_stop(placed, Some(exit));
     }
     if exit == QemuExit::Killed {

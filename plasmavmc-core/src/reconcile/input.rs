@@ -196,6 +196,8 @@ pub struct LocalVmState {
     pub claimed_command: Option<OperationId>,
     /// The outcome of the last command, until the view shows that the operation has ended.
     pub outcome: Option<CommandOutcome>,
+    /// The last attempt for which this process has begun [`super::HostAction::StopForShutdown`].
+    pub stopped_for_shutdown: Option<AttemptId>,
     /// The last attempt for which this process has begun to start a QEMU that receives a migration.
     pub incoming_attempt: Option<AttemptId>,
     /// The last attempt for which this process has completed [`super::HostAction::ResumeOnDestination`].
@@ -233,6 +235,7 @@ impl LocalVmState {
             failed_changes: None,
             claimed_command: None,
             outcome: None,
+            stopped_for_shutdown: None,
             incoming_attempt: None,
             arrived_attempt: None,
             transfer: None,

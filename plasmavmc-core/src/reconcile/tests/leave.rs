@@ -129,3 +129,15 @@ fn a_host_that_was_not_shut_down_after_all_looks_at_its_vms_again_and_starts_the
     assert!(reconcile(&here(lapses_at_ms - 1)).is_empty());
     assert!(!reconcile(&here(lapses_at_ms)).is_empty());
 }
+
+#[test]
+fn a_guest_that_was_shut_down_for_a_host_that_stays_on_is_started_again() {
+    let asked = ReconcileFixture::running().local(|local| local.stopped_for_shutdown = Some(attempt_id(1)));
+    let gone = |exit| asked.clone().seen(MachinePhase::Exited(exit)).written("report stopped");
+    for exit in [QemuExit::Stopped, QemuExit::Killed] {
+        assert_eq!(gone(exit).power(), DesiredPower::On, "{exit:?}");
+        gone(exit).local(|local| local.machine = None).check("claim starting");
+    }
+    // It has ignored the request, and is powered off from inside another day.
+    assert_eq!(gone(QemuExit::GuestPoweredOff).power(), DesiredPower::Off);
+}

@@ -158,6 +158,7 @@ impl World {
             failed_changes: None,
             claimed_command: entry.accepted_operation,
             outcome: entry.outcome.clone(),
+            stopped_for_shutdown: entry.stopped_for_shutdown,
             incoming_attempt: entry.receives,
             arrived_attempt: entry.arrived,
             transfer: entry.sending.clone(),
