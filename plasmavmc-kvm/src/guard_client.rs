@@ -59,6 +59,17 @@ impl GuardClientError {
         }
     }
 
+    /// Whether the guard is gone or does not respond, whatever the request was.
+    pub fn is_unavailable(&self) -> bool {
+        match self {
+            Self::Call(CallError::Refused(refusal)) => matches!(refusal, GuardRefusal::TooManyClients { .. }),
+            // No guard would take a request that cannot be encoded.
+            Self::Call(CallError::NotSent(error)) => error.kind() != std::io::ErrorKind::Other,
+            Self::Call(CallError::UnexpectedResponse { .. }) | Self::Watch { .. } => false,
+            Self::NoGuard(_) | Self::Call(_) | Self::OutcomeUnknown(_) | Self::TimedOut { .. } => true,
+        }
+    }
+
     /// Whether a process of this attempt may exist although the command to start it failed with this error.
     pub(crate) fn may_have_started(&self, key: ChildKey) -> bool {
         match self {

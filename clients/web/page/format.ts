@@ -82,7 +82,9 @@ export function obstacleOf(vm: Vm): string {
   const isStuck = ['bad', 'warn'].includes(vmState(vm)[1]);
   const { inSync = [] } = vm.replication ?? {};
   const lacksData = inSync.length > 0 && !inSync.includes(vm.host);
-  const waits = vm.conditions.some(({ name }) => ['waiting', 'no-disks', 'no-room', 'crashed'].includes(name));
+  const waits = vm.conditions.some(({ name }) =>
+    ['waiting', 'no-disks', 'no-guard', 'no-room', 'crashed'].includes(name),
+  );
   return isStuck || (vm.state === Vm_State.STARTING && (lacksData || waits)) ? vm.reason : '';
 }
 

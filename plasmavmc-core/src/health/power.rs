@@ -18,7 +18,7 @@ use crate::vms::rules::is_gone;
 use crate::vms::visible::{self, HostState, VisibleVm, is_host_loss_unconfirmed, is_host_removed, is_off};
 
 /// The conditions that keep a guest from executing, the most specific first, with their remedies.
-const OBSTACLES: [(&str, Cause, &str); 5] = [
+const OBSTACLES: [(&str, Cause, &str); 6] = [
     (
         conditions::MONITOR_UNRESPONSIVE,
         Cause::QemuUnresponsive,
@@ -33,6 +33,11 @@ const OBSTACLES: [(&str, Cause, &str); 5] = [
     (
         conditions::NO_DISKS,
         Cause::DisksMissing,
+        "It starts by itself once that is resolved",
+    ),
+    (
+        conditions::NO_GUARD,
+        Cause::StartBlocked,
         "It starts by itself once that is resolved",
     ),
     (

@@ -20,7 +20,7 @@ use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::boot;
-use crate::vms::conditions::{NO_DISKS, WAITING_FOR_RESOURCE, has, text_of};
+use crate::vms::conditions::{NO_DISKS, NO_GUARD, WAITING_FOR_RESOURCE, has, text_of};
 use crate::vms::ready::host_name_and_info;
 use crate::vms::visible::{HostState, host, is_confirmed_stopped, is_fenced, is_host_removed};
 
@@ -109,6 +109,7 @@ impl ControlPlanner<'_> {
         }
         let reason = match &status.state {
             ObservedState::Failed { reason } => reason.clone(),
+            ObservedState::Starting if let Some(why) = text_of(status, NO_GUARD) => why.to_owned(),
             ObservedState::Starting if status.leased || lacks_replica => match missing_disks_message(status) {
                 Some(why) => why.to_owned(),
                 None => self.missing_network(vm, status, record)?,

@@ -78,6 +78,7 @@ pub(super) fn record_launch_failure(placed: &PlacedVm<'_>, failure: &LaunchFailu
         LaunchFailureKind::Refused => record_failure(placed, text, None, placed.status()?.value.crashes_at_ms.clone()),
         LaunchFailureKind::ResourceBusy => record_start_blocked(placed, conditions::WAITING_FOR_RESOURCE, text),
         LaunchFailureKind::NoDisks => record_start_blocked(placed, conditions::NO_DISKS, text),
+        LaunchFailureKind::NoGuard => record_start_blocked(placed, conditions::NO_GUARD, text),
         LaunchFailureKind::Transient => record_crash(placed, "QEMU failed to start", text, None),
     }
 }

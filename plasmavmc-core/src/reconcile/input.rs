@@ -144,6 +144,8 @@ pub enum LaunchFailureKind {
     /// A volume that was created is missing, or its pool is, usually because it is not mounted. The VM waits for it,
     /// unless another host has it.
     NoDisks,
+    /// The guard is gone, or does not respond. The VM waits for it, unless it may move to another host.
+    NoGuard,
     /// Something else holds a resource that the VM needs, such as the lock of a disk. The VM waits for it, which does
     /// not count as a crash.
     ResourceBusy,

@@ -9,6 +9,8 @@ pub const CRASHED: &str = "crashed";
 pub const WAITING_FOR_RESOURCE: &str = "waiting";
 /// The attempt failed because this host does not find the VM's volumes.
 pub const NO_DISKS: &str = "no-disks";
+/// The attempt failed because the guard of this host is gone, or does not respond.
+pub const NO_GUARD: &str = "no-guard";
 /// The host creates the disks of a VM that is off. Its tombstone stays meanwhile, so that they are removed, too.
 pub(crate) const CREATING_DISKS: &str = "creating-disks";
 /// The start of the condition's text after a failure that waiting is unlikely to end.
@@ -55,7 +57,7 @@ pub(crate) fn has(status: &VmStatus, name: &str) -> bool {
 
 /// Whether the attempt failed for a temporary reason.
 pub(crate) fn is_waiting(status: &VmStatus) -> bool {
-    has(status, WAITING_FOR_RESOURCE) || has(status, NO_DISKS)
+    has(status, WAITING_FOR_RESOURCE) || has(status, NO_DISKS) || has(status, NO_GUARD)
 }
 
 /// The reason shown for a VM that is paused for lack of disk space and resumes by itself.

@@ -7,7 +7,7 @@ use plasmavmc_types::{
 
 use super::failover::listening;
 use super::*;
-use crate::vms::conditions::{NO_DISKS, WAITING_FOR_RESOURCE};
+use crate::vms::conditions::{NO_DISKS, NO_GUARD, WAITING_FOR_RESOURCE};
 
 #[test]
 fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_that_is_away() {
@@ -201,6 +201,22 @@ fn a_leased_vm_whose_host_has_no_bridge_for_it_is_tried_on_one_that_has() {
         });
     let actions = check(&listening(waits), &[ControlActionKind::Retry]);
     assert_eq!(placement_in(&actions[0]).0, host_id(2));
+}
+
+#[test]
+fn a_vm_whose_host_has_no_guard_is_tried_on_another_host_if_it_may_move() {
+    let waits = |ha| {
+        let cluster = Cluster::with_hosts(2).with_custom_vm(1, |fields| fields.ha = ha);
+        listening(cluster.with_placement(1, 1).with_vm_status(1, |fields| {
+            crate::vms::conditions::set(&mut fields.conditions, NO_GUARD, "the guard did not respond");
+        }))
+    };
+    let actions = check(
+        &waits(plasmavmc_types::HaPolicy::default()),
+        &[ControlActionKind::Retry],
+    );
+    assert_eq!(placement_in(&actions[0]).0, host_id(2));
+    check(&waits(plasmavmc_types::HaPolicy::Off), &[]);
 }
 
 #[test]

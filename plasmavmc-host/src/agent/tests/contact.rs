@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::conditions::NO_GUARD;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_store::{Entry, Key, Transaction};
-use plasmavmc_types::{BootId, Epoch, HostId, InstanceNonce, Placement, Session, SessionState};
+use plasmavmc_types::{BootId, Epoch, HostId, InstanceNonce, Placement, RestartPolicy, Session, SessionState};
 use rustix::process::{Signal, kill_process, test_kill_process};
 use uuid::Uuid;
 
-use super::place::{SOON, TestHost, at_a_place, pid_of, small};
+use super::place::{SOON, TestHost, at_a_place, pid_of, small, small_with};
 
 fn epoch_of(view: &ClusterView, host: HostId) -> Option<Session> {
     Some(view.hosts.get(&host)?.session.as_ref()?.value)
@@ -117,6 +118,26 @@ fn a_host_whose_guard_cannot_come_back_falls_silent_until_one_runs_again() {
         place.mend_guard();
         let session = until_open(&place, 2).await;
         heartbeats(&place, session).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_start_without_a_guard_waits_for_one_and_is_no_crash() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (first, _) = place.create(small("first")).await;
+        place.until_running(first).await;
+        place.break_guard();
+        let spec = small_with("second", |fields| fields.restart = RestartPolicy::Never);
+        let (vm, _) = place.create(spec).await;
+        let says_why = |view: &ClusterView| {
+            let conditions = &view.vms.get(&vm)?.status.as_ref()?.value.conditions;
+            conditions.iter().find(|it| it.name.as_str() == NO_GUARD).map(drop)
+        };
+        place.until("waiting for the guard", SOON, says_why).await;
+        place.mend_guard();
+        assert!(place.until_running(vm).await.crashes_at_ms.is_empty());
         agent.stop().await;
     });
 }

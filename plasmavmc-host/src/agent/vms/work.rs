@@ -278,6 +278,9 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
     ) {
         return LaunchFailureKind::NoDisks;
     }
+    if matches!(error, StartError::Machine(MachineError::GuardClient(error)) if error.is_unavailable()) {
+        return LaunchFailureKind::NoGuard;
+    }
     let should_wait = match error {
         StartError::Refused(refusals) => refusals.iter().all(|refused| {
             matches!(
@@ -305,11 +308,11 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
         StartError::Networks(error) => !matches!(error, NetworkError::Refused { .. }),
         // This host has not received the new placement yet.
         StartError::Claim(error) => matches!(error, ClaimError::Superseded { .. }),
-        // The next heartbeat renews the lease.
+        // The next heartbeat renews the lease, and an upgrade of the guard takes a moment.
         StartError::Machine(MachineError::GuardClient(error)) => {
             matches!(
                 error.refusal(),
-                Some(GuardRefusal::LeaseOver { .. } | GuardRefusal::NoLease)
+                Some(GuardRefusal::LeaseOver { .. } | GuardRefusal::NoLease | GuardRefusal::Upgrading)
             )
         }
         _ => false,
