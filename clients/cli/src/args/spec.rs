@@ -155,8 +155,8 @@ pub struct GuestArgs {
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 #[command(next_help_heading = "Hardware and boot")]
 pub struct HardwareArgs {
-    /// Kernel file on the host, for direct kernel boot
-    #[arg(long, value_name = "/FILE", value_parser = parse_host_path)]
+    /// Kernel file on the host, for direct kernel boot, or built-in:tiny for the test guest
+    #[arg(long, value_name = "/FILE", value_parser = parse_kernel)]
     pub kernel: Option<String>,
     /// Initrd for --kernel
     #[arg(long, value_name = "/FILE", requires = "kernel", value_parser = parse_host_path)]
@@ -273,6 +273,13 @@ pub(super) fn parse_host_path(text: &str) -> Result<String, String> {
         Ok(text.to_owned())
     } else {
         Err("must be an absolute path on the host".to_owned())
+    }
+}
+
+fn parse_kernel(text: &str) -> Result<String, String> {
+    match text {
+        plasmavmc_types::DirectBoot::BUILT_IN_KERNEL => Ok(text.to_owned()),
+        path => parse_host_path(path),
     }
 }
 

@@ -457,6 +457,7 @@ fn a_habit_of_qm_is_taken_or_answered_with_our_command() {
         "vm snapshot rollback a b",
         "vm create a --cores 2 --nic lan",
         "vm set a --size +1G",
+        "vm create a --kernel built-in:tiny",
     ] {
         parse(&format!("plasmavmc {line}")).unwrap();
     }
