@@ -50,7 +50,8 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     }
     detail
         .add_line("reported by", &status.answered_by)
-        .add_line("version", &status.version);
+        .add_line("version", &status.version)
+        .add_line("feature level", status.feature_level.to_string());
     if status.hosts_feature_level > status.feature_level {
         let text = "not finished, so new features are refused: plasmavmc cluster upgrade --finish";
         detail.add_line("upgrade", text);

@@ -320,6 +320,7 @@ other timings   h2: freeze after 12s, failover after 15s
 HA vms          2 on h1, lease expires in 3.4s
 reported by     h1
 version         0.1.0
+feature level   1
 problems        host h2 is offline. Check its power
 warnings        h2 does not answer
 
