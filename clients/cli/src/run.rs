@@ -91,8 +91,9 @@ fn with_subcommand_tip(mut error: clap::Error, line: &[OsString]) -> clap::Error
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
     };
-    let words = line.iter().filter_map(|word| word.to_str());
+    let mut words = line.iter().filter_map(|word| word.to_str());
     let is_first = words
+        .clone()
         .take_while(|word| word != typed)
         .all(|word| Cli::command().find_subcommand(word).is_none());
     let is_for_vms = Cli::command()
@@ -102,6 +103,9 @@ fn with_subcommand_tip(mut error: clap::Error, line: &[OsString]) -> clap::Error
     let tip = match of_qm {
         _ if SERVER_COMMANDS.contains(&typed.as_str()) => {
             format!("this is a server command that must be run on the host: see 'plasmavmc-server {typed} --help'")
+        }
+        _ if ["rollback", "downgrade"].contains(&typed.as_str()) && words.any(|word| word == "cluster") => {
+            "use 'plasmavmc cluster upgrade --back'".to_owned()
         }
         Some((_, ours)) => format!("use 'plasmavmc {ours}'"),
         None if is_first && is_for_vms => format!("for VMs, use 'plasmavmc vm {typed}'"),

@@ -21,8 +21,8 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const UNREACHABLE_MESSAGE: &str = "the host is unreachable, so nothing was installed. To skip it, specify the other hosts with \
      --host";
 
-const WAY_BACK_NOTE: &str = "if the new server of a host does not start, --back cannot reach it: install the old version on \
-     that host with apt-get first";
+const WAY_BACK_NOTE: &str = "you can go back with --back. If the new server of a host does not start, install the old \
+     version on that host with apt-get first";
 
 pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if !args.yes && !is_interactive() {
@@ -35,12 +35,12 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         return finish(context, &status, args.yes).await;
     }
     let hosts = select_hosts(context, &status, &args).await?;
-    if !args.back {
-        context.print_note(WAY_BACK_NOTE);
-    }
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let names = names.join(", ");
     let ask = |what: String| {
+        if !args.back {
+            context.print_note(WAY_BACK_NOTE);
+        }
         if args.yes {
             Ok(())
         } else {
@@ -103,8 +103,8 @@ async fn note_new_features(context: &Context) {
 }
 
 fn previous_version(status: &ClusterStatus) -> Result<String, Failure> {
-    let none = "there is no upgrade to take back: it was finished or taken back already, a host has joined \
-                since, or the hosts came from different versions. To name a version, add --to";
+    let none = "there is no upgrade to take back: there was none, it was finished or taken back already, a host \
+                has joined since, or the hosts came from different versions. To name a version, add --to";
     let version = Some(status.previous_version.clone()).filter(|it| !it.is_empty());
     version.ok_or_else(|| Failure::Usage(none.to_owned()))
 }

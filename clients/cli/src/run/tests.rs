@@ -465,6 +465,7 @@ fn a_habit_of_qm_is_taken_or_answered_with_our_command() {
         ("list", "'plasmavmc vm list'"),
         ("start 100", "'plasmavmc vm start'"),
         ("vm rollback a b", "'plasmavmc vm snapshot revert"),
+        ("cluster rollback", "'plasmavmc cluster upgrade --back'"),
         ("host strat", "unrecognized subcommand"),
     ] {
         let error = parse(&format!("plasmavmc {line}")).unwrap_err().to_string();
