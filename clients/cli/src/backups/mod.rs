@@ -167,8 +167,9 @@ async fn find_backup(context: &Context, which: &BackupSelector) -> Result<(VmBac
     // An earlier VM may have had the same name.
     let exists = |backup: &VmBackup| existing.as_ref() == Some(&backup.vm_id);
     let best = backups.into_iter().filter(is_match).max_by_key(exists);
+    let id = which.backup.as_ref().map(|id| format!(" {id}")).unwrap_or_default();
     let backup = best.ok_or_else(|| Failure::Backups {
-        message: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
+        message: format!("backup{id} of {vm} not found: 'plasmavmc backup list' shows the available backups"),
         exit_kind: ExitKind::NotFound,
     })?;
     let id = short_id(&backup.id);
