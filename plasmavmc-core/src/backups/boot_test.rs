@@ -84,6 +84,11 @@ pub fn outcome(
         });
     found.or_else(|| {
         (waited_ms >= BOOT_TIMEOUT_MS).then(|| {
+            let status = vm.current_status().map(|it| &it.value);
+            let waiting = status.filter(|status| status.state == ObservedState::Starting);
+            if let Some(why) = waiting.and_then(|status| status.conditions.first()) {
+                return Err(format!("the VM did not start within {} s: {}", waited_ms / 1000, why.text));
+            }
             Err(format!(
                 "timed out after {} s waiting for the guest agent or the readiness check. If the guest has no agent, set the \
                  VM's agent to none",
@@ -97,6 +102,18 @@ pub fn outcome(
 mod tests {
     use super::*;
     use crate::samples::{Cluster, vm_id};
+    use crate::vms::conditions;
+
+    #[test]
+    fn the_guest_is_not_blamed_if_its_vm_never_started() {
+        let cluster = Cluster::with_hosts(1).with_vm(1).with_placement(1, 1);
+        let cluster = cluster.with_vm_status(1, |fields| {
+            conditions::set(&mut fields.conditions, conditions::NO_GUARD, "no guard is running");
+        });
+        let failure = "the VM did not start within 900 s: no guard is running".to_owned();
+        let found = outcome(&cluster.view, vm_id(1), false, BOOT_TIMEOUT_MS, u64::MAX);
+        assert_eq!(found, Some(Err(failure)));
+    }
 
     #[test]
     fn a_silent_guest_fails_only_if_it_has_an_agent() {
