@@ -419,7 +419,16 @@ mod tests {
             assert!(await_monitor("/nonexistent/qmp".into(), pid).await.is_err());
             begun.elapsed()
         };
-        let for_busy = waited(busy.id().cast_signed()).await;
+        // The paused clock runs so fast that the process might get no turn, so this holds it until there was one.
+        let times = || std::fs::read(format!("/proc/{}/schedstat", busy.id())).unwrap();
+        let one_turn = async {
+            tokio::time::sleep(timeouts::QMP_GREETING / 2).await;
+            let before = times();
+            while times() == before {
+                std::thread::yield_now();
+            }
+        };
+        let (for_busy, ()) = tokio::join!(waited(busy.id().cast_signed()), one_turn);
         busy.kill().unwrap();
         busy.wait().unwrap();
         assert!(for_busy >= timeouts::QMP_GREETING * 2, "{for_busy:?}");
