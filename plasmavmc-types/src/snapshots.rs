@@ -117,6 +117,9 @@ pub struct ScrubReport {
     pub finished_at_ms: u64,
     pub checked_bytes: u64,
     pub repaired_bytes: u64,
+    /// The guest may have copied up damage that is repaired by now, and the replicas could not be compared since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_unchecked_repair: bool,
     /// Damaged data that now counts as right, because a user has asked for that.
     #[serde(skip_serializing_if = "crate::host::is_zero")]
     pub accepted_bytes: u64,
@@ -140,6 +143,10 @@ pub struct ScrubReport {
 impl ScrubReport {
     pub fn has_damage(&self) -> bool {
         self.damaged_bytes > 0 || self.is_unreadable
+    }
+
+    pub fn has_repair(&self) -> bool {
+        self.repaired_bytes > 0 || self.has_unchecked_repair
     }
 
     pub fn has_failed(&self) -> bool {

@@ -160,7 +160,14 @@ impl Owner {
             return Some(Action::Checkpoint(purpose));
         }
         if let Some(repair) = self.scrub.next_repair(input, &files, &trusted) {
-            return Some(repair).filter(|_| !self.round.is_scrub_over);
+            let is_unnoted = !self.round.has_noted_repair
+                && scrub::note_unchecked_repair(input.view, input.vm, input.host).is_some();
+            return Some(if is_unnoted {
+                Action::NoteUncheckedRepair
+            } else {
+                repair
+            })
+            .filter(|_| !self.round.is_scrub_over);
         }
         if self.round.is_upkeep_over {
             return None;

@@ -31,8 +31,8 @@ pub fn give_up_unreadable(set: &ReplicaSet<'_>, now_ms: u64) -> Option<(HostId, 
 }
 
 /// Whether a scrub has repaired damage on this host that the guest may have copied up, and no comparison can follow.
-fn may_have_copied_damage(set: &ReplicaSet<'_>, host: HostId) -> bool {
-    set.was_left_unclean() && set.scrub_report(host).is_some_and(|it| it.repaired_bytes > 0)
+pub(crate) fn may_have_copied_damage(set: &ReplicaSet<'_>, host: HostId) -> bool {
+    set.was_left_unclean() && set.scrub_report(host).is_some_and(ScrubReport::has_repair)
 }
 
 /// Whether a scrub has left damage on one host, another will not repair it, and none is known on the other host.

@@ -121,9 +121,20 @@ pub fn record(
     report: &ScrubReport,
     is_finished: bool,
 ) -> Option<Transaction> {
+    let mut stored = report.clone();
+    if let Some(last) = last_report(view, vm, host) {
+        // No scrub sees what the guest has copied up, so a clean one must not end the suspicion.
+        stored.has_unchecked_repair = last.has_repair() && is_uncomparable(view, vm);
+        // One that did not read everything proves nothing about the rest.
+        if report.error.is_some() && last.damaged_bytes > report.damaged_bytes {
+            stored.damaged_bytes = last.damaged_bytes;
+            stored.damaged_ranges.clone_from(&last.damaged_ranges);
+            stored.disks.extend(last.disks.iter().cloned());
+        }
+    }
     let write = edit_restore_points(view, vm, |points| {
         points.scrub_progress.insert(host, report.checked_bytes);
-        points.scrubs.extend(is_finished.then(|| (host, report.clone())));
+        points.scrubs.extend(is_finished.then_some((host, stored)));
     })?;
     if !is_finished || report.repaired_bytes == 0 {
         return Some(write);
@@ -141,6 +152,23 @@ pub fn record(
         Some(host),
         text,
     )))
+}
+
+/// Whether the replicas may differ in the last writes of a QEMU that is gone.
+fn is_uncomparable(view: &ClusterView, vm: VmId) -> bool {
+    ReplicaSet::for_vm(view, vm).is_some_and(|set| !set.replicas.value.clean && !set.replicas.value.live)
+}
+
+/// Precedes a repair that no comparison can follow. The repair removes the only sign that the guest may have copied
+/// the damage up, and the scrub may never report it. `None`: that is known, or does not apply.
+pub fn note_unchecked_repair(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transaction> {
+    let report = last_report(view, vm, host).cloned();
+    let mut report = report.or_else(|| empty_report(view, vm, host))?;
+    if report.has_repair() || !is_uncomparable(view, vm) {
+        return None;
+    }
+    report.has_unchecked_repair = true;
+    edit_restore_points(view, vm, |points| drop(points.scrubs.insert(host, report)))
 }
 
 /// Records that a read has met damage on this host, which makes a scrub due. `None`: that is known.
@@ -205,6 +233,7 @@ pub fn record_rebuild(view: &ClusterView, vm: VmId, host: HostId, bytes: u64) ->
         points.scrubs.entry(host).and_modify(|report| {
             *report = ScrubReport {
                 repaired_bytes: bytes,
+                has_unchecked_repair: false,
                 damaged_bytes: 0,
                 error: None,
                 is_unreadable: false,
@@ -303,6 +332,9 @@ fn describe(report: &ScrubReport) -> String {
             report.repaired_bytes >> 10
         ));
     }
+    if report.has_unchecked_repair && report.repaired_bytes == 0 && !report.has_damage() {
+        parts.push("the guest may have written beside damage that is repaired by now".to_owned());
+    }
     if report.accepted_bytes > 0 {
         parts.push(format!("{} KiB of damaged data accepted", report.accepted_bytes >> 10));
     }
@@ -362,10 +394,12 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
     for vm in view.vm_records().filter(|it| !it.is_deleted()).map(|it| it.id()) {
         for host in hosts_with_disks(view, vm) {
             let report = last_report(view, vm, host);
-            let Some(report) = report.filter(|it| it.has_failed() || it.repaired_bytes > 0) else {
+            let is_suspect = report.is_some_and(ScrubReport::has_repair)
+                && ReplicaSet::for_vm(view, vm).is_some_and(|set| damage::may_have_copied_damage(&set, host));
+            let Some(report) = report.filter(|it| it.has_failed() || it.repaired_bytes > 0 || is_suspect) else {
                 continue;
             };
-            let remedy = match report.has_damage() {
+            let remedy = match report.has_damage() || is_suspect {
                 true => remedy(view, vm),
                 false => "Check the drives of that host. The next clean scrub clears this".to_owned(),
             };

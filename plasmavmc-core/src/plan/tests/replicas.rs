@@ -460,6 +460,39 @@ fn a_stopped_vm_leaves_its_damaged_replica_if_the_host_of_an_intact_one_may_take
 }
 
 #[test]
+fn a_later_scrub_does_not_clear_what_it_cannot_see() {
+    use plasmavmc_types::ScrubReport;
+    let after = |first: ScrubReport, error: Option<&str>, is_clean| {
+        let cluster = with_replica(ReplicaState::InSync).with_power_off(1);
+        let mut cluster = cluster.with_vm_state(1, ObservedState::Stopped);
+        let record = copies(&mut cluster);
+        (record.live, record.clean) = (false, is_clean);
+        let replica = Some(record.replicas[&host_id(1)].id);
+        let later = ScrubReport {
+            error: error.map(str::to_owned),
+            ..Default::default()
+        };
+        for report in [first, later.clone(), later] {
+            let report = ScrubReport { replica, ..report };
+            let write = crate::snapshots::scrub::record(&cluster.view, vm_id(1), host_id(1), &report, true);
+            let revision = cluster.view.revision + 1;
+            assert!(write.unwrap().apply_to(&mut cluster.view, revision));
+        }
+        outcome(&cluster).0
+    };
+    let found = |repaired_bytes, damaged_bytes| ScrubReport {
+        repaired_bytes,
+        damaged_bytes,
+        ..Default::default()
+    };
+    // The VM leaves a replica that is suspect or damaged.
+    assert_eq!(after(found(1, 0), None, false), host_id(3));
+    assert_eq!(after(found(1, 0), None, true), host_id(1));
+    assert_eq!(after(found(0, 1), Some("timed out"), true), host_id(3));
+    assert_eq!(after(found(0, 1), None, true), host_id(1));
+}
+
+#[test]
 fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
     use crate::snapshots::scrub::{needs_rebuild, record_rebuild};
     fn is_needed(cluster: &Cluster) -> bool {

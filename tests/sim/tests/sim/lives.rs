@@ -158,6 +158,13 @@ fn damage_that_a_guest_has_copied_up_before_it_was_killed_is_replaced() {
 }
 
 #[test]
+fn a_second_scrub_does_not_hide_damage_that_a_guest_has_copied_up() {
+    for seed in [1_138_143_513, 1_138_144_202] {
+        assert_eq!(simulate_seed(seed, None, None).0.violations, []);
+    }
+}
+
+#[test]
 fn a_host_with_slow_heartbeats_is_not_fenced_after_an_outage_of_the_switch() {
     assert_eq!(simulate_seed(384_178_737, None, None).0.violations, []);
 }

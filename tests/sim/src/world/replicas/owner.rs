@@ -179,6 +179,7 @@ impl KeeperStep<'_> {
             Action::ReportScrub { report, is_finished } => {
                 self.commit_beside(|| scrub::record(view, vm, host, report, *is_finished))
             }
+            Action::NoteUncheckedRepair => self.commit_beside(|| scrub::note_unchecked_repair(view, vm, host)),
             // A commit that has begun is awaited, also if the pool has space again.
             Action::ReleasePins if self.world.sites[self.site].is_full || self.keeper.is_committing_beside() => {
                 self.commit_beside(|| Some(Pins::All.release(view, vm)?.1))
