@@ -123,13 +123,10 @@ pub fn record(
 ) -> Option<Transaction> {
     let mut stored = report.clone();
     if let Some(last) = last_report(view, vm, host) {
-        // No scrub sees what the guest has copied up, so a clean one must not end the suspicion.
-        stored.has_unchecked_repair = last.has_repair() && is_uncomparable(view, vm);
-        // One that did not read everything proves nothing about the rest.
-        if report.error.is_some() && last.damaged_bytes > report.damaged_bytes {
-            stored.damaged_bytes = last.damaged_bytes;
-            stored.damaged_ranges.clone_from(&last.damaged_ranges);
-            stored.disks.extend(last.disks.iter().cloned());
+        // Only a comparison sees what the guest has copied up, so a scrub without one must not end the suspicion.
+        stored.has_unchecked_repair = last.has_repair() && (report.error.is_some() || is_uncomparable(view, vm));
+        if report.error.is_some() {
+            keep_findings(&mut stored, last);
         }
     }
     let write = edit_restore_points(view, vm, |points| {
@@ -152,6 +149,20 @@ pub fn record(
         Some(host),
         text,
     )))
+}
+
+/// A scrub that did not read everything proves nothing about what an earlier one has found.
+fn keep_findings(report: &mut ScrubReport, last: &ScrubReport) {
+    if last.damaged_bytes > report.damaged_bytes {
+        report.damaged_bytes = last.damaged_bytes;
+        report.damaged_ranges.clone_from(&last.damaged_ranges);
+    }
+    if last.is_unreadable && !report.is_unreadable {
+        report.is_unreadable = true;
+        report.error.clone_from(&last.error);
+    }
+    report.differing_bytes = report.differing_bytes.max(last.differing_bytes);
+    report.disks.extend(last.disks.iter().cloned());
 }
 
 /// Whether the replicas may differ in the last writes of a QEMU that is gone.

@@ -493,6 +493,39 @@ fn a_later_scrub_does_not_clear_what_it_cannot_see() {
 }
 
 #[test]
+fn a_scrub_that_fails_keeps_all_that_the_last_one_has_found() {
+    use crate::snapshots::scrub::{last_report, record};
+    use plasmavmc_types::ScrubReport;
+    let mut cluster = with_replica(ReplicaState::InSync);
+    let replica = Some(copies(&mut cluster).replicas[&host_id(1)].id);
+    let mut store = |report| {
+        let write = record(
+            &cluster.view,
+            vm_id(1),
+            host_id(1),
+            &ScrubReport { replica, ..report },
+            true,
+        );
+        let revision = cluster.view.revision + 1;
+        assert!(write.unwrap().apply_to(&mut cluster.view, revision));
+        let it = last_report(&cluster.view, vm_id(1), host_id(1)).unwrap();
+        (it.is_unreadable, it.has_repair(), it.differing_bytes, it.error.clone())
+    };
+    let failed = |why: &str| ScrubReport {
+        error: Some(why.to_owned()),
+        ..Default::default()
+    };
+    let found = store(ScrubReport {
+        is_unreadable: true,
+        repaired_bytes: 1,
+        differing_bytes: 1,
+        ..failed("no header")
+    });
+    assert_eq!(store(failed("timed out")), found);
+    assert_eq!(store(ScrubReport::default()), (false, false, 0, None));
+}
+
+#[test]
 fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
     use crate::snapshots::scrub::{needs_rebuild, record_rebuild};
     fn is_needed(cluster: &Cluster) -> bool {
