@@ -117,9 +117,12 @@ pub struct ScrubReport {
     pub finished_at_ms: u64,
     pub checked_bytes: u64,
     pub repaired_bytes: u64,
-    /// The guest may have copied up damage that is repaired by now, and the replicas could not be compared since.
+    /// The guest may have copied up damage that is repaired by now, and no scrub has compared the replicas since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unchecked_repair: bool,
+    /// A repair has begun since this report.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_later_repair: bool,
     /// Damaged data that now counts as right, because a user has asked for that.
     #[serde(skip_serializing_if = "crate::host::is_zero")]
     pub accepted_bytes: u64,
@@ -146,7 +149,7 @@ impl ScrubReport {
     }
 
     pub fn has_repair(&self) -> bool {
-        self.repaired_bytes > 0 || self.has_unchecked_repair
+        self.repaired_bytes > 0 || self.has_unchecked_repair || self.has_later_repair
     }
 
     pub fn has_failed(&self) -> bool {

@@ -212,12 +212,11 @@ pub enum Action {
     /// Verify a layer for some time, from this cluster on. At 0, its metadata is checked first.
     Verify(LayerName, u64, Urgency),
     /// Fetch the clusters with these checksums from another host, and write them into the layer. A cluster is
-    /// *obsolete* if it stays damaged, and a layer with one of these tags has it too.
+    /// *obsolete* if it stays damaged, and a layer with one of these tags has it too. As with every repair,
+    /// [`snapshots::scrub::note_repair`] is stored before the first write.
     Repair(LayerName, Checksums, Vec<String>),
     /// The same, but a cluster between these offsets that no host has gets the checksum of what can be read of it.
     Accept(LayerName, Checksums, Range<u64>),
-    /// Store that a repair follows which no comparison can check.
-    NoteUncheckedRepair,
     /// Check that no layer of the disks or of their snapshots is lost.
     CheckFiles,
     /// Store the progress of a scrub, or its result.
@@ -337,7 +336,6 @@ struct Round {
     /// The lower layers of the merges that have no room.
     trimmed: BTreeSet<LayerName>,
     has_released_pins: bool,
-    has_noted_repair: bool,
     reported_backlog: Option<bool>,
     /// The layers that cannot be compared now.
     uncompared: BTreeSet<LayerName>,
@@ -405,8 +403,6 @@ impl Owner {
             Action::Report(_) if outcome != Outcome::Done => self.continue_after(RETRY_PAUSE_MS),
             Action::Report(_) => {}
             Action::ReportBacklog(is_behind) => self.round.reported_backlog = Some(*is_behind),
-            Action::NoteUncheckedRepair if outcome == Outcome::Done => self.round.has_noted_repair = true,
-            Action::NoteUncheckedRepair => self.end_round(RETRY_PAUSE_MS),
             Action::Repair(..) | Action::Accept(..) => self.record_repair(&outcome),
             _ if self.round.is_scrubbing => self.record_scrub(action, outcome),
             _ => self.record_upkeep(input, action, outcome),

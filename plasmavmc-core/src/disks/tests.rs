@@ -232,43 +232,6 @@ fn a_repair_before_checksums_are_recorded_causes_a_scrub_that_reports_it() {
 }
 
 #[test]
-fn a_repair_that_no_comparison_can_check_is_stored_before_it_is_made() {
-    for (is_live, note, expected) in [
-        (true, Outcome::Done, (false, true)),
-        (false, Outcome::Done, (true, true)),
-        (false, failure(false), (true, false)),
-    ] {
-        let mut cluster = replicated();
-        if !is_live {
-            cluster = cluster.with_power_off(1).with_vm_status(1, |fields| {
-                fields.state = plasmavmc_types::ObservedState::Stopped;
-                fields.volumes = [disk("root").own_volume().unwrap()].into();
-            });
-        }
-        let replicas = cluster.view.vms.get_mut(&vm_id(1)).unwrap().replicas.as_mut().unwrap();
-        (replicas.value.live, replicas.value.clean) = (is_live, false);
-        let mut owner = Owner::default();
-        let layer = LayerName {
-            disk: name("root"),
-            tag: "lower".to_owned(),
-        };
-        owner.scrub.add_damage(&layer, [(3, 7)].into());
-        let actions = round(&mut owner, &cluster, 0, |action| match action {
-            Action::Inspect => Outcome::Inspected(files(1, true)),
-            Action::NoteUncheckedRepair => note.clone(),
-            Action::Repair(..) => Outcome::Interrupted,
-            _ => Outcome::Done,
-        });
-        let is_repaired = actions.iter().any(|it| matches!(it, Action::Repair(..)));
-        assert_eq!(
-            (actions.contains(&Action::NoteUncheckedRepair), is_repaired),
-            expected,
-            "{actions:?}"
-        );
-    }
-}
-
-#[test]
 fn damage_beside_a_write_waits_for_a_silent_host_until_space_is_short() {
     let (cluster, mut owner) = (running(), Owner::default());
     let unanswered = Outcome::Repaired {

@@ -57,7 +57,7 @@ fn changes_since(files: &[DiskFiles], trusted: &TrustedSeals, base: Option<Opera
 fn last_repair_ms(input: &OwnerInput<'_>) -> Option<u64> {
     let reports = snapshots::restore_points(input.view, input.vm).scrubs.into_values();
     reports
-        .filter(|it| it.repaired_bytes > 0)
+        .filter(|it| it.repaired_bytes > 0 || it.has_unchecked_repair)
         .map(|it| it.finished_at_ms)
         .max()
 }
@@ -160,14 +160,7 @@ impl Owner {
             return Some(Action::Checkpoint(purpose));
         }
         if let Some(repair) = self.scrub.next_repair(input, &files, &trusted) {
-            let is_unnoted = !self.round.has_noted_repair
-                && scrub::note_unchecked_repair(input.view, input.vm, input.host).is_some();
-            return Some(if is_unnoted {
-                Action::NoteUncheckedRepair
-            } else {
-                repair
-            })
-            .filter(|_| !self.round.is_scrub_over);
+            return Some(repair).filter(|_| !self.round.is_scrub_over);
         }
         if self.round.is_upkeep_over {
             return None;

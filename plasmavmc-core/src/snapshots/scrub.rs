@@ -121,10 +121,15 @@ pub fn record(
     report: &ScrubReport,
     is_finished: bool,
 ) -> Option<Transaction> {
-    let mut stored = report.clone();
+    let mut stored = ScrubReport {
+        has_later_repair: false,
+        ..report.clone()
+    };
     if let Some(last) = last_report(view, vm, host) {
         // Only a comparison sees what the guest has copied up, so a scrub without one must not end the suspicion.
         stored.has_unchecked_repair = last.has_repair() && (report.error.is_some() || is_uncomparable(view, vm));
+        // A server that dies forgets its repairs. This makes the checkpoint due that their report would have caused.
+        stored.has_unchecked_repair |= last.has_later_repair && report.repaired_bytes + report.accepted_bytes == 0;
         if report.error.is_some() {
             keep_findings(&mut stored, last);
         }
@@ -170,15 +175,15 @@ fn is_uncomparable(view: &ClusterView, vm: VmId) -> bool {
     ReplicaSet::for_vm(view, vm).is_some_and(|set| !set.replicas.value.clean && !set.replicas.value.live)
 }
 
-/// Precedes a repair that no comparison can follow. The repair removes the only sign that the guest may have copied
-/// the damage up, and the scrub may never report it. `None`: that is known, or does not apply.
-pub fn note_unchecked_repair(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transaction> {
+/// Precedes every repair of a replica. The repair removes the only sign that the guest may have copied the damage up,
+/// and the server may die before a scrub reports it. `None`: that is known, or there are no replicas.
+pub fn note_repair(view: &ClusterView, vm: VmId, host: HostId) -> Option<Transaction> {
     let report = last_report(view, vm, host).cloned();
     let mut report = report.or_else(|| empty_report(view, vm, host))?;
-    if report.has_repair() || !is_uncomparable(view, vm) {
+    if report.has_later_repair || report.replica.is_none() {
         return None;
     }
-    report.has_unchecked_repair = true;
+    report.has_later_repair = true;
     edit_restore_points(view, vm, |points| drop(points.scrubs.insert(host, report)))
 }
 
@@ -245,6 +250,7 @@ pub fn record_rebuild(view: &ClusterView, vm: VmId, host: HostId, bytes: u64) ->
             *report = ScrubReport {
                 repaired_bytes: bytes,
                 has_unchecked_repair: false,
+                has_later_repair: false,
                 damaged_bytes: 0,
                 error: None,
                 is_unreadable: false,

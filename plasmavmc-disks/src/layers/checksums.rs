@@ -443,6 +443,12 @@ impl<'a> SealedLayers<'a> {
         damaged: &Checksums,
         plans: Vec<RepairPlan>,
     ) -> Result<Vec<u64>, DisksError> {
+        if !plans.is_empty() {
+            let (disks, vm) = (self.disks, self.vm);
+            disks
+                .commit_change(|view| Ok(scrub::note_repair(view, vm, disks.host)))
+                .await?;
+        }
         for plan in plans {
             plan.write().await?;
         }

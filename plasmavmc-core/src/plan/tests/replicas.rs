@@ -493,6 +493,28 @@ fn a_later_scrub_does_not_clear_what_it_cannot_see() {
 }
 
 #[test]
+fn a_repair_that_a_dying_server_has_not_reported_counts_until_a_second_scrub() {
+    use crate::snapshots::scrub::{empty_report, note_repair, record};
+    for (scrubs, expected) in [(0, 3), (1, 3), (2, 1)] {
+        let mut cluster = with_replica(ReplicaState::InSync);
+        copies(&mut cluster).live = true;
+        for step in 0..=scrubs {
+            let (view, vm, host) = (&cluster.view, vm_id(1), host_id(1));
+            let write = match step {
+                0 => note_repair(view, vm, host),
+                _ => record(view, vm, host, &empty_report(view, vm, host).unwrap(), true),
+            };
+            let revision = view.revision + 1;
+            assert!(write.unwrap().apply_to(&mut cluster.view, revision));
+        }
+        let mut cluster = cluster.with_power_off(1).with_vm_state(1, ObservedState::Stopped);
+        let killed = copies(&mut cluster);
+        (killed.live, killed.clean) = (false, false);
+        assert_eq!(outcome(&cluster).0, host_id(expected), "{scrubs} scrubs");
+    }
+}
+
+#[test]
 fn a_scrub_that_fails_keeps_all_that_the_last_one_has_found() {
     use crate::snapshots::scrub::{last_report, record};
     use plasmavmc_types::ScrubReport;

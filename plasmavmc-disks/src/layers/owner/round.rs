@@ -126,10 +126,6 @@ impl<'a> Round<'a> {
                 let record = |view: &ClusterView| Ok(scrub::record(view, vm, disks.host, report, *is_finished));
                 disks.commit_change(record).await?;
             }
-            Action::NoteUncheckedRepair => {
-                let note = |view: &ClusterView| Ok(scrub::note_unchecked_repair(view, vm, disks.host));
-                disks.commit_change(note).await?;
-            }
             Action::ReportBacklog(is_behind) => {
                 let record = |view: &ClusterView| Ok(snapshots::record_merge_backlog(view, vm, disks.host, *is_behind));
                 disks.commit_change(record).await?;

@@ -179,7 +179,12 @@ impl KeeperStep<'_> {
             Action::ReportScrub { report, is_finished } => {
                 self.commit_beside(|| scrub::record(view, vm, host, report, *is_finished))
             }
-            Action::NoteUncheckedRepair => self.commit_beside(|| scrub::note_unchecked_repair(view, vm, host)),
+            Action::Repair(_, damaged, _) if self.can_repair(damaged) || self.keeper.is_committing_beside() => {
+                match self.commit_beside(|| scrub::note_repair(view, vm, host)) {
+                    Some(true) => return Some(self.work_on_files(sim, role, action).unwrap_or_else(|| failure(true))),
+                    unstored => unstored,
+                }
+            }
             // A commit that has begun is awaited, also if the pool has space again.
             Action::ReleasePins if self.world.sites[self.site].is_full || self.keeper.is_committing_beside() => {
                 self.commit_beside(|| Some(Pins::All.release(view, vm)?.1))
@@ -388,6 +393,12 @@ impl KeeperStep<'_> {
             .flatten()
             .find_map(|layers| layers.find_block(block, checksum));
         (found, answers.iter().all(Option::is_some))
+    }
+
+    fn can_repair(&self, damaged: &Checksums) -> bool {
+        damaged
+            .iter()
+            .any(|(block, entry)| self.fetch(*block, *entry).0.is_some())
     }
 
     fn repair(&mut self, tag: &str, damaged: &Checksums, newer: &[String]) -> Option<Outcome> {
