@@ -18,17 +18,17 @@ use crate::vms::visible::{failure_message, format_duration};
 /// A process is gone, or was never found.
 pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str) -> Option<HostAction> {
     let status = &placed.status()?.value;
+    let may_have_obeyed = matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped | QemuExit::Unseen);
     let is_stopped_to_start = match placed.active_restart() {
         Some(_) => status.conditions.iter().any(conditions::is_operation_marker),
         // The command has failed since. A late shutdown is still followed by a start, but a crash is counted.
         None => {
             (conditions::has(status, conditions::POWERING_OFF) || conditions::has(status, conditions::REBOOTING))
-                && matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped | QemuExit::Unseen)
+                && may_have_obeyed
         }
     };
     // The shutdown of the host may have been cancelled since, or may have expired while there was no quorum.
-    let is_stopped_for_host =
-        exit == QemuExit::Stopped && placed.context.local.stopped_for_shutdown == Some(status.attempt);
+    let is_stopped_for_host = may_have_obeyed && placed.context.local.stopped_for_shutdown == Some(status.attempt);
     if !placed.should_run_here() || is_stopped_to_start || is_stopped_for_host {
         return record_stop(placed, Some(exit));
     }

@@ -10,9 +10,42 @@
 //!
 //! Must never: set a VM's desired power to off because its host shuts down; leave anything running after the deadline.
 
+use plasmavmc_types::{AttemptId, VmStatus};
+
 use super::context::PlacedVm;
-use super::input::{MachinePhase, ObservedMachine};
+use super::input::{HostSnapshot, HostVm, MachinePhase, ObservedMachine};
 use super::{HostAction, disk_space};
+
+/// A guest that still runs so long after the deadline has ignored the request. One that installs updates is slow.
+const IGNORED_AFTER_MS: u64 = 3_600_000;
+
+/// A guest has to end because its host shuts down. The host keeps this on its disk: when the exit is recorded, the
+/// shutdown may have been cancelled, or may never have been stored for lack of a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ShutdownRequest {
+    pub attempt: AttemptId,
+    pub until_ms: u64,
+}
+
+impl ShutdownRequest {
+    pub fn for_vm(snapshot: &HostSnapshot, vm: &HostVm) -> Option<Self> {
+        let until_ms = snapshot.shutdown_deadline_ms?;
+        let machine = vm.local.machine.as_ref()?;
+        let (attempt, is_live) = (machine.attempt, !matches!(machine.observed, MachinePhase::Exited(_)));
+        let request = Self { attempt, until_ms };
+        (is_live && request.is_needed(None, Some(machine), snapshot.now_ms)).then_some(request)
+    }
+
+    /// Whether it may still explain an exit.
+    pub fn is_needed(&self, status: Option<&VmStatus>, machine: Option<&ObservedMachine>, now_ms: u64) -> bool {
+        match machine.filter(|machine| machine.attempt == self.attempt) {
+            Some(machine) => {
+                !machine.observed.is_executing() || now_ms.saturating_sub(self.until_ms) < IGNORED_AFTER_MS
+            }
+            None => status.is_some_and(|status| status.attempt == self.attempt && status.process.is_some()),
+        }
+    }
+}
 
 /// Asks an executing guest to power off.
 pub(super) fn power_off_guest(placed: &PlacedVm<'_>) -> Option<HostAction> {

@@ -198,7 +198,7 @@ pub struct LocalVmState {
     pub claimed_command: Option<OperationId>,
     /// The outcome of the last command, until the view shows that the operation has ended.
     pub outcome: Option<CommandOutcome>,
-    /// The last attempt for which this process has begun [`super::HostAction::StopForShutdown`].
+    /// The attempt of a [`super::ShutdownRequest`], also of an earlier server or boot.
     pub stopped_for_shutdown: Option<AttemptId>,
     /// The last attempt for which this process has begun to start a QEMU that receives a migration.
     pub incoming_attempt: Option<AttemptId>,

@@ -46,6 +46,7 @@ mod start;
 
 pub use action::{AgentCheck, CommandRequest, HostAction, HostWrite, KillReason, LifecycleCommand, WriteKind};
 pub use freeze::FREEZE_EARLY_MS;
+pub use host_shutdown::ShutdownRequest;
 pub use input::{
     CommandOutcome, FailedDeviceChange, HostSnapshot, HostVm, LaunchFailure, LaunchFailureKind, LeaseActivity,
     LocalVmState, MachineActivity, MachinePhase, MemoryTransferState, MonitorSilence, ObservedMachine, OwnLease,

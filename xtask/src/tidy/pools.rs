@@ -25,6 +25,7 @@ const EXEMPT: &[&str] = &[
     "host/src/agent/instance.rs",
     "host/src/agent/inventory.rs",
     "host/src/agent/vms/observe.rs",
+    "host/src/agent/vms/shutdown.rs",
     "host/src/devices/",
     "host/src/node/details.rs",
     "host/src/node/history.rs",

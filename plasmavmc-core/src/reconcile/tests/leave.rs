@@ -134,10 +134,43 @@ fn a_host_that_was_not_shut_down_after_all_looks_at_its_vms_again_and_starts_the
 fn a_guest_that_was_shut_down_for_a_host_that_stays_on_is_started_again() {
     let asked = ReconcileFixture::running().local(|local| local.stopped_for_shutdown = Some(attempt_id(1)));
     let gone = |exit| asked.clone().seen(MachinePhase::Exited(exit)).written("report stopped");
-    for exit in [QemuExit::Stopped, QemuExit::Killed] {
+    for exit in [
+        QemuExit::Stopped,
+        QemuExit::GuestPoweredOff,
+        QemuExit::Unseen,
+        QemuExit::Killed,
+    ] {
         assert_eq!(gone(exit).power(), DesiredPower::On, "{exit:?}");
         gone(exit).local(|local| local.machine = None).check("claim starting");
     }
-    // It has ignored the request, and is powered off from inside another day.
-    assert_eq!(gone(QemuExit::GuestPoweredOff).power(), DesiredPower::Off);
+}
+
+#[test]
+fn a_shutdown_request_is_kept_until_the_exit_is_recorded_or_the_guest_has_ignored_it() {
+    let request = crate::reconcile::ShutdownRequest {
+        attempt: attempt_id(1),
+        until_ms: UNTIL_MS,
+    };
+    let is_needed = |fixture: ReconcileFixture, now_ms| {
+        let vm = fixture.here().vms.into_values().next().unwrap();
+        let status = vm.stored.status.as_ref().map(|status| &status.value);
+        request.is_needed(status, vm.local.machine.as_ref(), now_ms)
+    };
+    let (running, next_day_ms) = (ReconcileFixture::running, UNTIL_MS + 86_400_000);
+    let forget = |fixture: ReconcileFixture| fixture.local(|local| local.machine = None);
+    for (phase, expected) in [
+        (MachinePhase::Frozen, Some(request)),
+        (MachinePhase::Exited(QemuExit::Unseen), None),
+    ] {
+        let departure = crate::reconcile::UnstoredDeparture { until_ms: UNTIL_MS };
+        let here = running().seen(phase).here().with_departure(departure);
+        let vm = here.vms.values().next().unwrap();
+        assert_eq!(crate::reconcile::ShutdownRequest::for_vm(&here, vm), expected);
+    }
+    assert!(is_needed(running(), UNTIL_MS + 600_000));
+    assert!(!is_needed(running(), next_day_ms));
+    assert!(is_needed(forget(running()), next_day_ms), "the host was off");
+    let exited = running().seen(MachinePhase::Exited(QemuExit::GuestPoweredOff));
+    assert!(is_needed(exited.clone(), next_day_ms), "the server was down");
+    assert!(!is_needed(forget(exited.written("report stopped")), UNTIL_MS));
 }

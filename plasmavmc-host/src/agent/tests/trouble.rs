@@ -69,6 +69,44 @@ fn a_qemu_that_is_killed_is_restarted_and_a_crash_loop_ends() {
 }
 
 #[test]
+fn a_shutdown_that_was_never_stored_is_no_crash_after_the_next_boot() {
+    at_a_place(async |place| {
+        let until_requests = async |count| {
+            let listed = || std::fs::read_dir(place.directory.join("shutdown-requests")).map_or(0, Iterator::count);
+            let found = async {
+                while listed() != count {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+            };
+            tokio::time::timeout(SOON, found).await.unwrap();
+        };
+        let agent = place.agent().await;
+        let spec = small_with("once", |fields| fields.restart = RestartPolicy::Never);
+        let (vm, _) = place.create(spec).await;
+        let before = place.until_running(vm).await;
+        let until_ms = plasmavmc_store::clock::wall_ms() + 600_000;
+        assert_eq!(agent.local_shutdown.request(until_ms).await, Some(1));
+        until_requests(1).await;
+
+        agent.stop().await;
+        place.break_guard();
+        kill_process(pid_of(&before), Signal::KILL).unwrap();
+        until_gone(pid_of(&before)).await;
+        std::fs::remove_dir_all(place.vms().join(vm.to_string())).unwrap();
+        place.mend_guard();
+
+        let agent = place.agent().await;
+        let started = |view: &ClusterView| {
+            let status = &view.vms.get(&vm)?.status.as_ref()?.value;
+            (status.state == ObservedState::Running && status.attempt != before.attempt).then(|| status.clone())
+        };
+        assert!(place.until("started", SOON, started).await.crashes_at_ms.is_empty());
+        until_requests(0).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
 fn a_new_agent_adopts_what_the_old_one_left() {
     at_a_place(async |place| {
         let agent = place.agent().await;

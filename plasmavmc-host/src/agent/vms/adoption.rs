@@ -45,6 +45,7 @@ impl VmManager {
             left_alone = report.skipped.len(),
             "adopted existing VMs"
         );
+        self.load_shutdown_requests().await;
         self.wait_for_fresh_view().await;
         self.register_adopted(report);
     }
@@ -97,7 +98,7 @@ impl VmManager {
         let strangers = report.unknown_entries.iter();
         let warnings =
             strangers.map(|path| format!("unexpected entry {} among the VM runtime directories", path.display()));
-        self.unknown_entry_warnings.extend(warnings);
+        self.adoption_warnings.extend(warnings);
         self.mark_all_dirty();
     }
 

@@ -27,6 +27,7 @@ mod observe;
 mod permits;
 mod power;
 mod ready;
+mod shutdown;
 mod silence;
 mod space;
 mod work;
@@ -37,7 +38,9 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use plasmavmc_core::disk_space::PoolSpaceMap;
-use plasmavmc_core::reconcile::{HostSnapshot, HostVm, LocalVmState, MachineActivity, UnstoredDeparture, reconcile};
+use plasmavmc_core::reconcile::{
+    HostSnapshot, HostVm, LocalVmState, MachineActivity, ShutdownRequest, UnstoredDeparture, reconcile,
+};
 use plasmavmc_core::session::HostRights;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, QemuProcess, Usage, VmId};
@@ -107,12 +110,13 @@ pub struct VmManager {
     launch_permits: Arc<LaunchPermits>,
     write_permits: Arc<Semaphore>,
     last_action_id: u64,
-    /// Warnings about unknown entries among the runtime directories.
-    unknown_entry_warnings: Vec<String>,
+    /// About what earlier servers have left, and this one cannot read.
+    adoption_warnings: Vec<String>,
     rights: HostRights,
     pool_space: watch::Receiver<PoolSpaceMap>,
     /// A host shutdown that could not be recorded in the store.
     departure: Option<UnstoredDeparture>,
+    shutdown_requests: BTreeSet<(VmId, ShutdownRequest)>,
 }
 
 impl VmManager {
@@ -138,10 +142,11 @@ impl VmManager {
             launch_permits: Arc::new(LaunchPermits::new(launches)),
             write_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES)),
             last_action_id: 0,
-            unknown_entry_warnings: Vec::new(),
+            adoption_warnings: Vec::new(),
             rights: HostRights::default(),
             pool_space,
             departure: None,
+            shutdown_requests: BTreeSet::new(),
             deps,
         };
         (vms, receiver)
@@ -210,6 +215,7 @@ impl VmManager {
         if self.dirty.is_empty() {
             return;
         }
+        self.prune_shutdown_requests();
         let now = Instant::now();
         let mut ids = Vec::new();
         for vm in std::mem::take(&mut self.dirty) {
@@ -266,6 +272,9 @@ impl VmManager {
             self.waiting.insert(vm);
             self.requeue_at(vm, now + DEPENDENCY_POLL_INTERVAL);
         }
+        if let Some(request) = ShutdownRequest::for_vm(snapshot, host_vm) {
+            self.note_shutdown_request(vm, request);
+        }
         if let Some(due_ms) = snapshot.departure_due_ms {
             self.requeue_at(vm, now + Duration::from_millis(due_ms.saturating_sub(snapshot.now_ms)));
         }
@@ -283,9 +292,12 @@ impl VmManager {
         let ours = ids.iter().copied();
         let ours = ours.filter(|vm| self.entries.contains_key(vm) || is_ours(vm));
         let own = (self.rights.session, self.own_lease());
-        let snapshot = HostSnapshot::for_vms(view, host, own, wall_ms(), ours, |vm| match self.entries.get(&vm) {
-            Some(entry) => entry.local_state(&self.deps.provisioner.storage, self.space_status(view, vm)),
-            None => LocalVmState::empty(NextAttemptId::default().0),
+        let snapshot = HostSnapshot::for_vms(view, host, own, wall_ms(), ours, |vm| LocalVmState {
+            stopped_for_shutdown: self.stopped_for_shutdown(vm),
+            ..match self.entries.get(&vm) {
+                Some(entry) => entry.local_state(&self.deps.provisioner.storage, self.space_status(view, vm)),
+                None => LocalVmState::empty(NextAttemptId::default().0),
+            }
         });
         match self.departure {
             Some(departure) => snapshot.with_departure(departure),
@@ -363,7 +375,7 @@ impl VmManager {
     fn publish_usage(&self) {
         let usage = total_usage(self.entries.values());
         let mut warnings = self.low_space_warnings();
-        warnings.extend(self.unknown_entry_warnings.iter().cloned());
+        warnings.extend(self.adoption_warnings.iter().cloned());
         warnings.extend(self.deps.keepers.warnings());
         for (vm, entry) in &self.entries {
             if entry

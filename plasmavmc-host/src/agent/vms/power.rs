@@ -68,7 +68,6 @@ impl VmManager {
     ) {
         let policy = agent_policy(vm, snapshot);
         let until = Instant::now() + Duration::from_millis(until_ms.saturating_sub(wall_ms()));
-        self.entries.entry(vm).or_default().stopped_for_shutdown = Some(attempt);
         self.spawn_action(vm, attempt, MachineActivity::StopForShutdown, |machine| async move {
             stop_for_host_shutdown(&machine.with_agent_policy(policy), policy, until).await
         });

@@ -390,9 +390,6 @@ impl World {
         until_ms: u64,
         snapshot: &HostSnapshot,
     ) {
-        if let Some(entry) = self.vm_entry_mut(site, vm) {
-            entry.stopped_for_shutdown = Some(attempt);
-        }
         let left = until_ms.saturating_sub(self.wall_ms(site)).min(MAX_OPERATION_MS);
         let duration_ms = 500 + self.rng.in_range(self.setup.delays.action);
         if self.lacks_guest_agent(site, vm, snapshot) {

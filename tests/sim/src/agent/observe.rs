@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::disk_space;
 use plasmavmc_core::disk_space::{FilesystemSpace, PoolSpaceStatus, VmSpaceStatus};
-use plasmavmc_core::reconcile::{HostSnapshot, LocalVmState, MachinePhase, ObservedMachine, OwnLease, reconcile};
+use plasmavmc_core::reconcile::{
+    HostSnapshot, LocalVmState, MachinePhase, ObservedMachine, OwnLease, ShutdownRequest, reconcile,
+};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::conditions::{DISK_ERROR, DISK_FULL};
 use plasmavmc_types::{
@@ -71,6 +73,10 @@ impl World {
             locals.insert(*vm, self.local_vm_state(site, *vm, &view));
         }
         let here = self.host_snapshot(site, &view, locals);
+        for (vm, host_vm) in &here.vms {
+            let request = ShutdownRequest::for_vm(&here, host_vm).map(|it| (*vm, it.attempt));
+            self.sites[site].shutdown_requests.extend(request);
+        }
         for action in reconcile(&here) {
             self.execute_host_action(site, run, action, &here);
         }
@@ -158,7 +164,7 @@ impl World {
             failed_changes: None,
             claimed_command: entry.accepted_operation,
             outcome: entry.outcome.clone(),
-            stopped_for_shutdown: entry.stopped_for_shutdown,
+            stopped_for_shutdown: self.sites[site].shutdown_requests.get(&vm).copied(),
             incoming_attempt: entry.receives,
             arrived_attempt: entry.arrived,
             transfer: entry.sending.clone(),

@@ -215,7 +215,6 @@ pub struct SimVmEntry {
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
     pub accepted_operation: Option<OperationId>,
     pub outcome: Option<CommandOutcome>,
-    pub stopped_for_shutdown: Option<AttemptId>,
     pub receives: Option<AttemptId>,
     pub arrived: Option<AttemptId>,
     pub sending: Option<(OperationId, MemoryTransferState)>,
@@ -247,7 +246,6 @@ impl SimVmEntry {
             volumes: None,
             accepted_operation: None,
             outcome: None,
-            stopped_for_shutdown: None,
             receives: None,
             arrived: None,
             sending: None,
@@ -332,6 +330,8 @@ pub struct SimHost {
     pub suspended_ms: Option<u64>,
     pub qemus: BTreeMap<VmId, SimQemu>,
     pub storage: Storage,
+    /// On its disk: the last attempt of each VM that had to end with the host.
+    pub shutdown_requests: BTreeMap<VmId, AttemptId>,
     /// The last index that the member has applied and stored on its disk.
     pub applied: usize,
     /// The last index of the log on its disk, and the one at the time when the disk was copied.

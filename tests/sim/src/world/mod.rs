@@ -232,6 +232,7 @@ impl World {
             guard: None,
             guard_gone_ms: None,
             guard_broken: false,
+            shutdown_requests: BTreeMap::new(),
             guard_blocked_until_ms: 0,
             suspended_ms: None,
             qemus: BTreeMap::new(),
