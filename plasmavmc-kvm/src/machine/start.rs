@@ -423,8 +423,8 @@ mod tests {
         let times = || std::fs::read(format!("/proc/{}/schedstat", busy.id())).unwrap();
         let one_turn = async {
             tokio::time::sleep(timeouts::QMP_GREETING / 2).await;
-            let before = times();
-            while times() == before {
+            let (before, began) = (times(), std::time::Instant::now());
+            while times() == before && began.elapsed() < timeouts::QMP_GREETING {
                 std::thread::yield_now();
             }
         };
