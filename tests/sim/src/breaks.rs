@@ -167,6 +167,7 @@ impl Break {
             Break::IdleReplica => 635,
             Break::MixtureUntold => 533,
             Break::HeartbeatRetried => 487,
+            Break::BackupUnverified => 463,
             Break::StartOpenExport => 396,
             _ => 1,
         }

@@ -98,7 +98,11 @@ fn disabled_rules_of_replicas_lose_writes() {
 #[test]
 fn disabled_rules_of_reverts_restores_backups_and_moves_have_consequences() {
     for broken in Break::ALL.iter().filter(|it| it.affects_operations()) {
-        assert!(detect_break(1, 400, *broken).caught, "{}", broken.word());
+        assert!(
+            detect_break(broken.first_seed(), 400, *broken).caught,
+            "{}",
+            broken.word()
+        );
     }
 }
 
