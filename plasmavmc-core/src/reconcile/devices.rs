@@ -13,6 +13,10 @@ use crate::vms::devices::{DeviceChange, SpecDiff};
 const NO_RESYNC_WARNING: &str =
     "While the guest keeps this disk, a replica that falls out of sync cannot resync: restart the VM soon";
 
+/// Each failure doubles the time until a guest is asked again to release a device, up to about an hour.
+const FIRST_REMINDER_MS: u64 = 15_000;
+const MAX_DOUBLINGS: u32 = 8;
+
 /// The next change.
 pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = placed.live_machine()?;
@@ -27,7 +31,7 @@ pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let is_possible = |change: &DeviceChange| machine.observed == MachinePhase::Running || !change.is_removal();
     let changes = spec_diff(placed, machine)?.live.into_iter();
     let changes: Vec<DeviceChange> = changes
-        .filter(|change| is_possible(change) && !needs_restart(placed, change))
+        .filter(|change| is_possible(change) && (!needs_restart(placed, change) || is_reminder_due(placed, change)))
         .collect();
     // What failed before comes last, so that it does not hold up the others.
     let is_new = |change: &&DeviceChange| failed_changes(placed).all(|failed| failed.change != **change);
@@ -103,6 +107,15 @@ pub(super) fn is_hotplug_done(placed: &PlacedVm<'_>, machine: &ObservedMachine) 
 /// Whether a change has to wait for the next start.
 fn needs_restart(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
     failed_changes(placed).any(|failed| failed.change == *change && !failed.is_retried)
+}
+
+/// A guest that is booting misses the request to release a device, and a busy one obeys after the wait has ended.
+fn is_reminder_due(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
+    let is_due = |failed: &FailedDeviceChange| {
+        let pause_ms = FIRST_REMINDER_MS << failed.failures.saturating_sub(1).min(MAX_DOUBLINGS);
+        placed.now_ms().abs_diff(failed.failed_at_ms) >= pause_ms
+    };
+    change.is_removal() && failed_changes(placed).any(|failed| failed.change == *change && is_due(failed))
 }
 
 fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDiff> {

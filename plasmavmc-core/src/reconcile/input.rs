@@ -51,8 +51,12 @@ impl MachinePhase {
 pub struct FailedDeviceChange {
     pub change: DeviceChange,
     pub reason: String,
-    /// The cause may pass, so the change is tried again soon. Otherwise it has to wait for the next start.
+    /// The cause may pass, so the change is tried again soon. Otherwise it has to wait for the next start, but
+    /// a guest is reminded of a removal.
     pub is_retried: bool,
+    /// In a row.
+    pub failures: u32,
+    pub failed_at_ms: u64,
 }
 
 /// A machine on this host.

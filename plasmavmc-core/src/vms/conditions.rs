@@ -27,7 +27,7 @@ pub const RESTART_REQUIRED: &str = "next-start";
 pub const RESTART_REQUIRED_PREFIX: &str = "restart to apply: ";
 /// A change of a device has failed, and is tried again while the VM runs.
 pub const CHANGE_RETRIED: &str = "retrying";
-/// The guest has not released devices that are to be removed. They stay until the next start.
+/// The guest has not released devices that are to be removed. They stay until it does, or until the next start.
 pub const DEVICE_NOT_REMOVED: &str = "not-removed";
 /// A write failed because the disk is full. Hosts report this about a machine.
 pub const DISK_FULL: &str = "disk-full";

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use plasmavmc_types::{Disk, Nic, ShortName, VmSpec, VmSpecFields};
 use serde_json::{Value, json};
@@ -136,9 +137,14 @@ pub fn record_moved_disk(
     })
 }
 
-pub async fn remove_disk(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
+pub async fn remove_disk(
+    qmp: &Qmp,
+    editor: &mut RecordEditor,
+    name: &ShortName,
+    timeout: Duration,
+) -> Result<(), MachineError> {
     let disk = editor.disk(name)?;
-    unplug(qmp, &disk_device_id(name)).await?;
+    unplug(qmp, &disk_device_id(name), timeout).await?;
     close_block_nodes(qmp, disk).await?;
     editor.record.slots.release(HotplugKind::Disk, name);
     editor.update_spec(|fields| {
@@ -216,7 +222,12 @@ async fn try_add_nic(
     Ok(())
 }
 
-pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
+pub async fn remove_nic(
+    qmp: &Qmp,
+    editor: &mut RecordEditor,
+    name: &ShortName,
+    timeout: Duration,
+) -> Result<(), MachineError> {
     if !editor.record.spec.nics.iter().any(|nic| nic.name == *name) {
         return Err(no_such_device("network card", name));
     }
@@ -225,10 +236,12 @@ pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) 
     qmp.execute("set_link", link).await?;
     editor.record.disconnected_nics.insert(name.clone());
     editor.write()?;
-    unplug(qmp, &nic_device_id(name)).await.map_err(|error| match error {
-        MachineError::NotReleased { .. } => MachineError::CardNotReleased { name: name.to_string() },
-        other => other,
-    })?;
+    unplug(qmp, &nic_device_id(name), timeout)
+        .await
+        .map_err(|error| match error {
+            MachineError::NotReleased { .. } => MachineError::CardNotReleased { name: name.to_string() },
+            other => other,
+        })?;
     qmp.execute("netdev_del", json!({ "id": netdev_id(name) })).await?;
     editor.record.slots.release(HotplugKind::Nic, name);
     editor.record.disconnected_nics.remove(name);
@@ -282,17 +295,27 @@ pub async fn prune_missing_devices(qmp: &Qmp, editor: &mut RecordEditor) -> Resu
     })
 }
 
+/// QEMU frees the nodes of a device a moment after it stops listing it. Its event says so, unless that has passed.
+const DEVICE_CLEANUP: Duration = Duration::from_secs(1);
+
 /// Asks the guest to release a device, and waits until it has.
-async fn unplug(qmp: &Qmp, device: &str) -> Result<(), MachineError> {
+async fn unplug(qmp: &Qmp, device: &str, timeout: Duration) -> Result<(), MachineError> {
     let mut events = qmp.events();
-    let deadline = Instant::now() + timeouts::DEVICE_UNPLUG;
+    let (mut is_gone, mut deadline) = (false, Instant::now() + timeout);
     let not_released = || MachineError::NotReleased {
         device: device.to_owned(),
-        timeout: timeouts::DEVICE_UNPLUG,
+        timeout,
     };
-    qmp.execute("device_del", json!({ "id": device })).await?;
+    if let Err(error) = qmp.execute("device_del", json!({ "id": device })).await {
+        // The guest may have obeyed an earlier request since.
+        if present_devices(qmp).await?.contains(device) {
+            return Err(error.into());
+        }
+        (is_gone, deadline) = (true, Instant::now() + DEVICE_CLEANUP);
+    }
     loop {
         let event = match tokio::time::timeout_at(deadline, events.next()).await {
+            Err(_) if is_gone => return Ok(()),
             Err(_) => return Err(not_released()),
             Ok(Ok(event)) => event,
             Ok(Err(EventsError::Closed)) => return Err(not_released()),

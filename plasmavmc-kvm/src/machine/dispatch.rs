@@ -106,7 +106,7 @@ async fn change_devices(
         reason: super::PhaseError::WaitingForDisk,
     })?;
     let qmp = || context.qmp(MachineAction::Devices);
-    if let HotplugCommand::RemoveDisk { name } | HotplugCommand::ResizeDisk { name, .. } = &plug {
+    if let HotplugCommand::RemoveDisk { name, .. } | HotplugCommand::ResizeDisk { name, .. } = &plug {
         // An earlier server may have left a merge running.
         crate::layers::cancel_merge(qmp()?, name).await?;
     }
@@ -117,9 +117,9 @@ async fn change_devices(
         HotplugCommand::AddDisk { disk, images, replicas } => {
             limits::add_disk_with_limits(qmp()?, editor, disk, images, &replicas).await
         }
-        HotplugCommand::RemoveDisk { name } => devices::remove_disk(qmp()?, editor, &name).await,
+        HotplugCommand::RemoveDisk { name, timeout } => devices::remove_disk(qmp()?, editor, &name, timeout).await,
         HotplugCommand::AddNic { nic, taps } => devices::add_nic(qmp()?, editor, nic, taps).await,
-        HotplugCommand::RemoveNic { name } => devices::remove_nic(qmp()?, editor, &name).await,
+        HotplugCommand::RemoveNic { name, timeout } => devices::remove_nic(qmp()?, editor, &name, timeout).await,
         HotplugCommand::ReconnectNic { name } => devices::reconnect_nic(qmp()?, editor, &name).await,
         HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(qmp()?, editor, &name, size_mb).await,
         HotplugCommand::ChangeDisc { cdrom, images } => discs::change_disc(qmp()?, editor, cdrom, images).await,

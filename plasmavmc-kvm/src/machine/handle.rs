@@ -68,6 +68,8 @@ pub enum HotplugCommand {
     },
     RemoveDisk {
         name: ShortName,
+        /// For the guest to release it.
+        timeout: Duration,
     },
     AddNic {
         nic: Nic,
@@ -75,6 +77,7 @@ pub enum HotplugCommand {
     },
     RemoveNic {
         name: ShortName,
+        timeout: Duration,
     },
     /// Connects a card again that the guest has not released.
     ReconnectNic {

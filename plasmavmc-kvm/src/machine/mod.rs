@@ -152,8 +152,6 @@ mod timeouts {
     pub const QEMU_QUIT: Duration = Duration::from_secs(5);
     /// The kernel has to free the memory of a big process.
     pub const QEMU_KILL: Duration = Duration::from_secs(30);
-    /// The guest's driver has to release the device.
-    pub const DEVICE_UNPLUG: Duration = Duration::from_secs(20);
     /// Between two status queries to a QEMU that sends no events.
     pub const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(10);
     /// Between two attempts to reconnect to a lost monitor.

@@ -114,6 +114,8 @@ fn what_did_not_work_is_told_and_tried_again_with_the_next_change() {
                 change,
                 reason: "disk data was not added".to_owned(),
                 is_retried: false,
+                failures: 1,
+                failed_at_ms: NOW_MS,
             };
             local.failed_changes = Some((generation, vec![unchanged(DeviceChange::AddDisk(name("data")))]));
         }
@@ -134,6 +136,8 @@ fn a_change_that_is_retried_does_not_ask_for_a_restart() {
             change: DeviceChange::AddDisk(name("data")),
             reason: "adding disk data failed".to_owned(),
             is_retried: true,
+            failures: 1,
+            failed_at_ms: NOW_MS,
         };
         local.failed_changes = Some((plasmavmc_types::Generation::from_raw(2), vec![failed]));
     });
@@ -158,6 +162,8 @@ fn a_disk_that_the_guest_keeps_is_told_apart_from_what_waits_for_the_next_start(
             change: DeviceChange::RemoveDisk(name("data")),
             reason: "the guest did not release disk data".to_owned(),
             is_retried: false,
+            failures: 1,
+            failed_at_ms: NOW_MS,
         };
         local.failed_changes = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
     });
@@ -179,9 +185,37 @@ fn a_replicated_vm_is_warned_that_a_disk_which_its_guest_keeps_holds_up_resyncs(
             change: DeviceChange::RemoveDisk(name("data")),
             reason: "the guest did not release disk data".to_owned(),
             is_retried: false,
+            failures: 1,
+            failed_at_ms: NOW_MS,
         };
         local.failed_changes = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
     });
     let left = condition_named(&kept.written("report running"), DEVICE_NOT_REMOVED).unwrap();
     assert!(left.contains("cannot resync"), "{left}");
+}
+
+#[test]
+fn a_guest_that_keeps_a_disk_is_asked_again_less_and_less_often() {
+    let with_data = has_it(wants(running(), |fields| {
+        fields.disks = vec![disk("root"), disk("data")]
+    }));
+    let removed = wants(with_data, |fields| fields.disks.truncate(1));
+    for (failures, pause_ms) in [(1, 15_000), (2, 30_000), (u32::MAX, 3_840_000)] {
+        let kept = removed.clone().local(|local| {
+            let unchanged = FailedDeviceChange {
+                change: DeviceChange::RemoveDisk(name("data")),
+                reason: "the guest did not release disk data".to_owned(),
+                is_retried: false,
+                failures,
+                failed_at_ms: NOW_MS,
+            };
+            local.failed_changes = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
+        });
+        let told = kept.written("report running");
+        let asks = |now_ms| {
+            let actions = crate::reconcile::reconcile(&told.clone().at(now_ms).here());
+            matches!(actions[..], [crate::reconcile::HostAction::ChangeDevice { .. }])
+        };
+        assert_eq!((asks(NOW_MS + pause_ms - 1), asks(NOW_MS + pause_ms)), (false, true));
+    }
 }

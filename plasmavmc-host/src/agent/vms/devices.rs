@@ -1,6 +1,7 @@
 //! Adds, removes and limits disks and network cards of running machines, grows their disks, and changes their discs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use plasmavmc_core::reconcile::{FailedDeviceChange, HostAction, HostSnapshot, LaunchFailureKind, MachineActivity};
 use plasmavmc_core::vms::devices::DeviceChange;
@@ -9,7 +10,7 @@ use plasmavmc_disks::replicas::Keepers;
 use plasmavmc_kvm::argv::{ResolvedImage, VmResources};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::clock::boottime_us;
+use plasmavmc_store::clock::{boottime_us, wall_ms};
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{Disk, Generation, Nic, ShortName, VmId, VmSpec};
 
@@ -18,6 +19,11 @@ use super::disks::start_params;
 use super::permits::LaunchPermits;
 use super::work::{ActionResult, FailedStart, failure_kind, with_launch_permit};
 use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
+
+/// The guest's driver has to release the device.
+const UNPLUG_TIMEOUT: Duration = Duration::from_secs(20);
+/// For a guest that is asked again. Commands of users wait meanwhile, and the next reminder sees a late release.
+const REMINDER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl VmManager {
     pub(super) fn change_device(&mut self, action: &HostAction, snapshot: &HostSnapshot) {
@@ -34,11 +40,19 @@ impl VmManager {
             return;
         };
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
-        self.entries.entry(vm).or_default().locations = locations;
+        let entry = self.entries.entry(vm).or_default();
+        entry.locations = locations;
+        let failed = entry
+            .failed_changes
+            .iter()
+            .filter(|(known, _)| *known == start.generation);
+        let is_repeated = failed
+            .flat_map(|(_, all)| all)
+            .any(|it| it.change == *change && !it.is_retried);
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let (change, keepers) = (change.clone(), self.deps.keepers.clone());
         self.spawn_activity(vm, MachineActivity::ChangeDevice, async move {
-            let changed = change_device(&provisioner, &keepers, &permits, &machine, &start, &change);
+            let changed = change_device(&provisioner, &keepers, &permits, &machine, &start, &change, is_repeated);
             let unchanged = failpoint::DEVICE.wrap(changed).await.err();
             let unchanged =
                 unchanged.map(|error| failed_change(change.clone(), is_transient(&error), &error_chain(&error)));
@@ -52,15 +66,19 @@ impl VmManager {
         vm: VmId,
         generation: Generation,
         changes: &[DeviceChange],
-        unchanged: Vec<FailedDeviceChange>,
+        mut unchanged: Vec<FailedDeviceChange>,
     ) {
         let entry = self.entries.entry(vm).or_default();
         let known = entry.failed_changes.take().filter(|(known, _)| *known == generation);
         let mut refused = known.map_or_else(Vec::new, |(_, refused)| refused);
-        refused.retain(|known| !changes.contains(&known.change));
-        for unchanged in &unchanged {
+        for unchanged in &mut unchanged {
             tracing::warn!(%vm, "{}", unchanged.reason);
+            let earlier = refused
+                .iter()
+                .find(|known| known.change == unchanged.change && !known.is_retried);
+            unchanged.failures += earlier.map_or(0, |known| known.failures);
         }
+        refused.retain(|known| !changes.contains(&known.change));
         let is_retried = unchanged.iter().any(|unchanged| unchanged.is_retried);
         refused.extend(unchanged);
         entry.failed_changes = (!refused.is_empty()).then_some((generation, refused));
@@ -90,12 +108,15 @@ fn describe_change(change: &DeviceChange) -> String {
 fn failed_change(change: DeviceChange, is_retried: bool, why: &str) -> FailedDeviceChange {
     let then = match is_retried {
         true => "failed and will be retried",
+        false if change.is_removal() => "failed, and is pending until the guest obeys or until the next start",
         false => "failed and is pending until the next start",
     };
     FailedDeviceChange {
         reason: format!("{} {then}: {why}", describe_change(&change)),
         is_retried,
         change,
+        failures: 1,
+        failed_at_ms: wall_ms(),
     }
 }
 
@@ -131,8 +152,9 @@ async fn change_device(
     machine: &Machine,
     start: &StartAttempt,
     change: &DeviceChange,
+    is_repeated: bool,
 ) -> Result<(), StartError> {
-    let plug = match change {
+    let mut plug = match change {
         DeviceChange::AddDisk(name) => {
             // Its storage may not answer. The other disks of the VM are open already.
             let alone = start.with_only_disks(|disk| disk.name == *name)?;
@@ -146,6 +168,11 @@ async fn change_device(
         }
         _ => prepare_hotplug(provisioner, machine, start, change.clone()).await?,
     };
+    if let HotplugCommand::RemoveDisk { timeout, .. } | HotplugCommand::RemoveNic { timeout, .. } = &mut plug
+        && is_repeated
+    {
+        *timeout = REMINDER_TIMEOUT;
+    }
     Ok(keepers.change_devices(machine, plug).await??)
 }
 
@@ -155,11 +182,11 @@ async fn prepare_hotplug(
     start: &StartAttempt,
     change: DeviceChange,
 ) -> Result<HotplugCommand, StartError> {
-    let spec = &start.spec;
+    let (spec, timeout) = (&start.spec, UNPLUG_TIMEOUT);
     let gone = || StartError::Machine(MachineError::Closed);
     Ok(match change {
-        DeviceChange::RemoveDisk(name) => HotplugCommand::RemoveDisk { name },
-        DeviceChange::RemoveNic(name) => HotplugCommand::RemoveNic { name },
+        DeviceChange::RemoveDisk(name) => HotplugCommand::RemoveDisk { name, timeout },
+        DeviceChange::RemoveNic(name) => HotplugCommand::RemoveNic { name, timeout },
         DeviceChange::ReconnectNic(name) => HotplugCommand::ReconnectNic { name },
         DeviceChange::GrowDisk(name) => {
             let size_mb = find_disk(spec, &name).ok_or_else(gone)?.size_mb;

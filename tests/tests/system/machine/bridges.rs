@@ -157,8 +157,11 @@ mod slow {
             shell(&right, "ip addr add 10.10.0.2/24 dev eth0").await?;
             reads(&right, "10.10.0.1", &served).await?;
 
-            left.change_devices(HotplugCommand::RemoveNic { name: label("net1") })
-                .await?;
+            left.change_devices(HotplugCommand::RemoveNic {
+                name: label("net1"),
+                timeout: crate::machine::UNPLUG,
+            })
+            .await?;
             wired.loses(&extra_tap).await;
             left.kill().await?;
             wired.loses(&left_tap).await;

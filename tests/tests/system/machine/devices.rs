@@ -10,7 +10,7 @@ use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName, VmId};
 use uuid::Uuid;
 
-use super::{SOON, at_a_place, exec};
+use super::{SOON, UNPLUG, at_a_place, exec};
 
 #[test]
 fn disks_and_network_cards_come_and_go() {
@@ -20,6 +20,48 @@ fn disks_and_network_cards_come_and_go() {
         wait_for_boot(&machine).await?;
         disks_come_and_go_and_grow(&place, &machine).await?;
         network_cards_come_and_go(&machine).await?;
+        machine.kill().await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_disk_is_removed_although_its_guest_has_missed_the_first_request_or_obeyed_it_late() {
+    at_a_place(async |place| {
+        let mut disks = Vec::new();
+        for name in ["missed", "late"] {
+            let image = place.directory().join(format!("{name}.qcow2"));
+            let images = QemuImg::find(None).await?;
+            images
+                .create("disks[0].location", &image, DiskFormat::Qcow2, 16)
+                .await?;
+            disks.push(disk(name, &image, DiskFormat::Qcow2, 16)?);
+        }
+        let machine = place
+            .launch(micro_spec("keeps", "", |fields| fields.disks = disks)?)
+            .await?;
+        let remove = async |name: &str, timeout| {
+            let name = ShortName::new(name).unwrap();
+            machine
+                .change_devices(HotplugCommand::RemoveDisk { name, timeout })
+                .await
+        };
+        let is_kept = |result| matches!(result, Err(MachineError::NotReleased { .. }));
+        assert!(is_kept(remove("missed", Duration::ZERO).await));
+        machine.cont().await?;
+        wait_for_boot(&machine).await?;
+        remove("missed", UNPLUG).await?;
+
+        machine.pause().await?;
+        assert!(is_kept(remove("late", Duration::ZERO).await));
+        machine.resume().await?;
+        let released = exec(
+            "/bin/sh",
+            &["-c", "while ls /sys/block | grep -q vd; do usleep 50000; done"],
+        );
+        machine.agent().exec(&released, SOON).await?;
+        remove("late", UNPLUG).await?;
+        assert!(machine.state().borrow().spec.disks.is_empty());
         machine.kill().await?;
         Ok(())
     });
@@ -67,11 +109,14 @@ async fn disks_come_and_go_and_grow(place: &TestHost, machine: &Machine) -> Resu
         .await?;
     is("65536").await;
     machine
-        .change_devices(HotplugCommand::RemoveDisk { name: name.clone() })
+        .change_devices(HotplugCommand::RemoveDisk {
+            name: name.clone(),
+            timeout: UNPLUG,
+        })
         .await?;
     is("").await;
     let missing = machine
-        .change_devices(HotplugCommand::RemoveDisk { name })
+        .change_devices(HotplugCommand::RemoveDisk { name, timeout: UNPLUG })
         .await
         .unwrap_err();
     assert!(matches!(missing, MachineError::NoSuchDevice { .. }), "{missing}");
@@ -103,6 +148,7 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
     machine
         .change_devices(HotplugCommand::RemoveNic {
             name: ShortName::new("net0")?,
+            timeout: UNPLUG,
         })
         .await?;
     assert!(!has_card().await);
@@ -132,7 +178,10 @@ mod slow {
             let before = machine.agent().exec(&ping, SOON).await?;
             assert!(before.end == ExecExit::Exited(0), "{before:?}");
 
-            let remove = HotplugCommand::RemoveNic { name: name.clone() };
+            let remove = HotplugCommand::RemoveNic {
+                name: name.clone(),
+                timeout: UNPLUG,
+            };
             let removed = machine.change_devices(remove).await;
             let refused = removed.unwrap_err();
             assert!(matches!(refused, MachineError::CardNotReleased { .. }), "{refused}");

@@ -73,7 +73,12 @@ mod slow {
                     size_mb,
                 })
                 .await?;
-            machine.change_devices(HotplugCommand::RemoveDisk { name }).await?;
+            machine
+                .change_devices(HotplugCommand::RemoveDisk {
+                    name,
+                    timeout: crate::machine::UNPLUG,
+                })
+                .await?;
             machine.kill().await?;
             Ok(())
         });

@@ -21,6 +21,8 @@ use plasmavmc_tests::lab::machine::TestHost;
 use plasmavmc_types::QemuExit;
 
 pub const SOON: Duration = Duration::from_secs(20);
+/// For a guest to release a device.
+pub const UNPLUG: Duration = Duration::from_secs(20);
 pub const STOP: Duration = Duration::from_secs(120);
 
 /// Runs a test in its own place, and checks that nothing it started is left.
