@@ -49,13 +49,22 @@ impl VmManager {
         let is_repeated = failed
             .flat_map(|(_, all)| all)
             .any(|it| it.change == *change && !it.is_retried);
+        // A reminder would cancel the last step of a resync, or wait for a seal. A later pass sends it.
+        if is_repeated && machine.is_busy() {
+            return;
+        }
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let (change, keepers) = (change.clone(), self.deps.keepers.clone());
         self.spawn_activity(vm, MachineActivity::ChangeDevice, async move {
             let changed = change_device(&provisioner, &keepers, &permits, &machine, &start, &change, is_repeated);
             let unchanged = failpoint::DEVICE.wrap(changed).await.err();
-            let unchanged =
-                unchanged.map(|error| failed_change(change.clone(), is_transient(&error), &error_chain(&error)));
+            let unchanged = unchanged.map(|error| {
+                failed_change(
+                    change.clone(),
+                    !is_repeated && is_transient(&error),
+                    &error_chain(&error),
+                )
+            });
             ActionResult::DevicesChanged(start.generation, vec![change], unchanged.into_iter().collect())
         });
     }

@@ -47,8 +47,10 @@ fn a_disk_is_removed_although_its_guest_has_missed_the_first_request_or_obeyed_i
                 .await
         };
         let is_kept = |result| matches!(result, Err(MachineError::NotReleased { .. }));
-        assert!(is_kept(remove("missed", Duration::ZERO).await));
         machine.cont().await?;
+        // QEMU lets nobody repeat a request from the first millisecond of its guest.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(is_kept(remove("missed", Duration::ZERO).await));
         wait_for_boot(&machine).await?;
         remove("missed", UNPLUG).await?;
 
