@@ -38,6 +38,8 @@ pub enum HostAction {
         generation: Generation,
         leased: bool,
         change: DeviceChange,
+        /// The guest has kept the device before, and is asked again.
+        is_reminder: bool,
     },
     /// Remove the volumes of a deleted VM.
     RemoveDisks { vm: VmId, attempt: AttemptId },

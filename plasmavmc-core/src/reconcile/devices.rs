@@ -53,9 +53,25 @@ pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
             attempt,
             generation,
             leased,
+            is_reminder: needs_restart(placed, &change),
             change,
         },
     })
+}
+
+/// The failures that are known after some changes were `tried`, of which some have `failed`.
+pub fn merge_failed_changes(
+    mut known: Vec<FailedDeviceChange>,
+    tried: &[DeviceChange],
+    mut failed: Vec<FailedDeviceChange>,
+) -> Vec<FailedDeviceChange> {
+    for new in &mut failed {
+        let earlier = known.iter().find(|it| it.change == new.change && !it.is_retried);
+        new.failures = new.failures.saturating_add(earlier.map_or(0, |it| it.failures));
+    }
+    known.retain(|it| !tried.contains(&it.change));
+    known.extend(failed);
+    known
 }
 
 /// The message about changes that take effect at the next start, or that could not be made.

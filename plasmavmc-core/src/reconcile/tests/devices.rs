@@ -5,6 +5,7 @@ use plasmavmc_types::{
 };
 
 use super::*;
+use crate::reconcile::{HostAction, merge_failed_changes};
 use crate::vms::devices::DeviceChange;
 
 fn name(text: &str) -> ShortName {
@@ -214,8 +215,23 @@ fn a_guest_that_keeps_a_disk_is_asked_again_less_and_less_often() {
         let told = kept.written("report running");
         let asks = |now_ms| {
             let actions = crate::reconcile::reconcile(&told.clone().at(now_ms).here());
-            matches!(actions[..], [crate::reconcile::HostAction::ChangeDevice { .. }])
+            matches!(actions[..], [HostAction::ChangeDevice { is_reminder: true, .. }])
         };
         assert_eq!((asks(NOW_MS + pause_ms - 1), asks(NOW_MS + pause_ms)), (false, true));
     }
+}
+
+#[test]
+fn failures_of_a_change_are_counted_until_it_succeeds() {
+    let failed = |disk, failures| FailedDeviceChange {
+        change: DeviceChange::RemoveDisk(name(disk)),
+        reason: String::new(),
+        is_retried: false,
+        failures,
+        failed_at_ms: NOW_MS,
+    };
+    let tried = [DeviceChange::RemoveDisk(name("a"))];
+    let known = merge_failed_changes(vec![failed("a", 2), failed("b", 1)], &tried, vec![failed("a", 1)]);
+    assert_eq!(known, [failed("b", 1), failed("a", 3)]);
+    assert_eq!(merge_failed_changes(known, &tried, Vec::new()), [failed("b", 1)]);
 }

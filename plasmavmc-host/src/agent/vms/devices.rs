@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::reconcile::{FailedDeviceChange, HostAction, HostSnapshot, LaunchFailureKind, MachineActivity};
+use plasmavmc_core::reconcile::{
+    FailedDeviceChange, HostAction, HostSnapshot, LaunchFailureKind, MachineActivity, merge_failed_changes,
+};
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_disks::replicas::Keepers;
@@ -31,6 +33,7 @@ impl VmManager {
             vm,
             attempt,
             ref change,
+            is_reminder,
             ..
         } = *action
         else {
@@ -40,28 +43,20 @@ impl VmManager {
             return;
         };
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
-        let entry = self.entries.entry(vm).or_default();
-        entry.locations = locations;
-        let failed = entry
-            .failed_changes
-            .iter()
-            .filter(|(known, _)| *known == start.generation);
-        let is_repeated = failed
-            .flat_map(|(_, all)| all)
-            .any(|it| it.change == *change && !it.is_retried);
+        self.entries.entry(vm).or_default().locations = locations;
         // A reminder would cancel the last step of a resync, or wait for a seal. A later pass sends it.
-        if is_repeated && machine.is_busy() {
+        if is_reminder && machine.is_busy() {
             return;
         }
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let (change, keepers) = (change.clone(), self.deps.keepers.clone());
         self.spawn_activity(vm, MachineActivity::ChangeDevice, async move {
-            let changed = change_device(&provisioner, &keepers, &permits, &machine, &start, &change, is_repeated);
+            let changed = change_device(&provisioner, &keepers, &permits, &machine, &start, &change, is_reminder);
             let unchanged = failpoint::DEVICE.wrap(changed).await.err();
             let unchanged = unchanged.map(|error| {
                 failed_change(
                     change.clone(),
-                    !is_repeated && is_transient(&error),
+                    !is_reminder && is_transient(&error),
                     &error_chain(&error),
                 )
             });
@@ -75,21 +70,15 @@ impl VmManager {
         vm: VmId,
         generation: Generation,
         changes: &[DeviceChange],
-        mut unchanged: Vec<FailedDeviceChange>,
+        unchanged: Vec<FailedDeviceChange>,
     ) {
         let entry = self.entries.entry(vm).or_default();
         let known = entry.failed_changes.take().filter(|(known, _)| *known == generation);
-        let mut refused = known.map_or_else(Vec::new, |(_, refused)| refused);
-        for unchanged in &mut unchanged {
+        for unchanged in &unchanged {
             tracing::warn!(%vm, "{}", unchanged.reason);
-            let earlier = refused
-                .iter()
-                .find(|known| known.change == unchanged.change && !known.is_retried);
-            unchanged.failures += earlier.map_or(0, |known| known.failures);
         }
-        refused.retain(|known| !changes.contains(&known.change));
         let is_retried = unchanged.iter().any(|unchanged| unchanged.is_retried);
-        refused.extend(unchanged);
+        let refused = merge_failed_changes(known.map_or_else(Vec::new, |(_, all)| all), changes, unchanged);
         entry.failed_changes = (!refused.is_empty()).then_some((generation, refused));
         match is_retried {
             true => self.back_off(vm),
@@ -161,7 +150,7 @@ async fn change_device(
     machine: &Machine,
     start: &StartAttempt,
     change: &DeviceChange,
-    is_repeated: bool,
+    is_reminder: bool,
 ) -> Result<(), StartError> {
     let mut plug = match change {
         DeviceChange::AddDisk(name) => {
@@ -178,7 +167,7 @@ async fn change_device(
         _ => prepare_hotplug(provisioner, machine, start, change.clone()).await?,
     };
     if let HotplugCommand::RemoveDisk { timeout, .. } | HotplugCommand::RemoveNic { timeout, .. } = &mut plug
-        && is_repeated
+        && is_reminder
     {
         *timeout = REMINDER_TIMEOUT;
     }
