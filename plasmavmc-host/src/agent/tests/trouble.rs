@@ -107,6 +107,25 @@ fn a_shutdown_that_was_never_stored_is_no_crash_after_the_next_boot() {
 }
 
 #[test]
+fn a_host_that_cannot_save_its_shutdown_warns_of_it() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, _) = place.create(small("some")).await;
+        place.until_running(vm).await;
+        std::fs::write(place.directory.join("shutdown-requests"), "not a directory").unwrap();
+        let until_ms = plasmavmc_store::clock::wall_ms() + 600_000;
+        assert_eq!(agent.local_shutdown.request(until_ms).await, Some(1));
+        let warned = |view: &ClusterView| {
+            let warnings = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value.facts.warnings;
+            warnings.iter().find(|it| it.contains("may count as crashed")).cloned()
+        };
+        let warning = place.until("warned of", SOON, warned).await;
+        assert!(warning.contains("shutdown-requests"), "{warning}");
+        agent.stop().await;
+    });
+}
+
+#[test]
 fn a_new_agent_adopts_what_the_old_one_left() {
     at_a_place(async |place| {
         let agent = place.agent().await;

@@ -224,6 +224,7 @@ impl VmManager {
     pub(super) fn handle_event(&mut self, news: HostEvent) {
         match news {
             HostEvent::HostShutdown { until_ms, executing } => drop(executing.send(self.begin_host_shutdown(until_ms))),
+            HostEvent::ShutdownNotSaved { vm, request, error } => self.on_shutdown_not_saved(vm, request, error),
             HostEvent::WriteFinished { vm, action_id, result } => self.on_write_finished(vm, action_id, result),
             HostEvent::VolumeDeleted { vm, volume } => self.forget_volume(vm, &volume),
             HostEvent::ActionFinished { vm, action_id, result } => {

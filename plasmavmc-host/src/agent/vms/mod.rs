@@ -32,7 +32,7 @@ mod silence;
 mod space;
 mod work;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -116,7 +116,8 @@ pub struct VmManager {
     pool_space: watch::Receiver<PoolSpaceMap>,
     /// A host shutdown that could not be recorded in the store.
     departure: Option<UnstoredDeparture>,
-    shutdown_requests: BTreeSet<(VmId, ShutdownRequest)>,
+    /// Each with the reason why its file could not be written, if so.
+    shutdown_requests: BTreeMap<(VmId, ShutdownRequest), Option<std::io::Error>>,
 }
 
 impl VmManager {
@@ -146,7 +147,7 @@ impl VmManager {
             rights: HostRights::default(),
             pool_space,
             departure: None,
-            shutdown_requests: BTreeSet::new(),
+            shutdown_requests: BTreeMap::new(),
             deps,
         };
         (vms, receiver)
@@ -376,6 +377,7 @@ impl VmManager {
         let usage = total_usage(self.entries.values());
         let mut warnings = self.low_space_warnings();
         warnings.extend(self.adoption_warnings.iter().cloned());
+        warnings.extend(self.shutdown_warning());
         warnings.extend(self.deps.keepers.warnings());
         for (vm, entry) in &self.entries {
             if entry

@@ -4,6 +4,7 @@
 //!
 //! Must never: keep a guest from powering off because that file cannot be written.
 
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -12,27 +13,45 @@ use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{AttemptId, VmId};
 
-use super::VmManager;
+use super::{HostEvent, VmManager};
 
 const SHUTDOWN_REQUESTS_DIRECTORY: &str = "shutdown-requests";
 
 impl VmManager {
     /// Also for a guest that cannot be asked, because it is paused or frozen: it ends with its host all the same.
     pub(super) fn note_shutdown_request(&mut self, vm: VmId, request: ShutdownRequest) {
-        if !self.shutdown_requests.insert((vm, request)) {
+        let Entry::Vacant(new) = self.shutdown_requests.entry((vm, request)) else {
             return;
-        }
+        };
+        new.insert(None);
+        let events = self.events.clone();
         let file = self.shutdown_requests_directory().join(file_name((vm, request)));
         self.tasks.spawn(async move {
             if let Err(error) = blocking_io(move || create_durably(&file)).await {
                 tracing::warn!(%vm, %error, "cannot note the shutdown; the next boot may count it as a crash");
+                let _ = events.send(HostEvent::ShutdownNotSaved { vm, request, error }).await;
             }
         });
     }
 
+    pub(super) fn on_shutdown_not_saved(&mut self, vm: VmId, request: ShutdownRequest, error: io::Error) {
+        if let Some(failure) = self.shutdown_requests.get_mut(&(vm, request)) {
+            *failure = Some(error);
+            self.dirty.insert(vm);
+        }
+    }
+
+    pub(super) fn shutdown_warning(&self) -> Option<String> {
+        let error = self.shutdown_requests.values().flatten().next()?;
+        Some(format!(
+            "cannot write to {}, so VMs that shut down with this host may count as crashed: {error}",
+            self.shutdown_requests_directory().display()
+        ))
+    }
+
     /// The attempt that has a request. Requests for earlier attempts are pruned before any decision.
     pub(super) fn stopped_for_shutdown(&self, vm: VmId) -> Option<AttemptId> {
-        let mut requests = self.shutdown_requests.iter();
+        let mut requests = self.shutdown_requests.keys();
         requests.find(|(it, _)| *it == vm).map(|(_, request)| request.attempt)
     }
 
@@ -40,7 +59,7 @@ impl VmManager {
         let directory = self.shutdown_requests_directory();
         let shown = directory.display().to_string();
         match blocking_io(move || read_requests(&directory)).await {
-            Ok(requests) => self.shutdown_requests.extend(requests),
+            Ok(requests) => self.shutdown_requests.extend(requests.into_iter().map(|it| (it, None))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => self.adoption_warnings.push(format!(
                 "cannot read {shown}, so VMs that were shut down with this host may count as crashed: {error}"
@@ -49,14 +68,14 @@ impl VmManager {
     }
 
     pub(super) fn prune_shutdown_requests(&mut self) {
-        let is_over = |(vm, request): &(VmId, ShutdownRequest)| {
+        let is_over = |(vm, request): &(VmId, ShutdownRequest), _: &mut Option<io::Error>| {
             let tracked = self.entries.get(vm).and_then(|entry| entry.tracked.as_ref());
             self.deps.cache.read(|view| {
                 let status = view.vms.get(vm).and_then(|vm| vm.status.as_ref());
                 !request.is_needed(status.map(|it| &it.value), tracked.map(|it| &it.state), wall_ms())
             })
         };
-        for request in Vec::from_iter(self.shutdown_requests.extract_if(.., is_over)) {
+        for (request, _) in Vec::from_iter(self.shutdown_requests.extract_if(.., is_over)) {
             let file = self.shutdown_requests_directory().join(file_name(request));
             // The next server finds a file that stays, and prunes it again.
             self.tasks.spawn(tokio::fs::remove_file(file));

@@ -52,6 +52,12 @@ pub enum HostEvent {
         until_ms: u64,
         executing: tokio::sync::oneshot::Sender<usize>,
     },
+    /// The file that outlasts a reboot could not be written.
+    ShutdownNotSaved {
+        vm: VmId,
+        request: plasmavmc_core::reconcile::ShutdownRequest,
+        error: std::io::Error,
+    },
     WriteFinished {
         vm: VmId,
         action_id: u64,
