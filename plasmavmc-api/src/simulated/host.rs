@@ -247,6 +247,7 @@ fn new_machine(attempt: AttemptId) -> ObservedMachine {
         log_tail: String::new(),
         spec: None,
         disconnected_nics: BTreeSet::new(),
+        released_devices: BTreeSet::new(),
         lacks_replica_support: false,
     }
 }

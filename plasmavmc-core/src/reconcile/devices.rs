@@ -127,11 +127,18 @@ fn needs_restart(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
 
 /// A guest that is booting misses the request to release a device, and a busy one obeys after the wait has ended.
 fn is_reminder_due(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
+    let (DeviceChange::RemoveDisk(name) | DeviceChange::RemoveNic(name)) = change else {
+        return false;
+    };
+    let is_released = placed
+        .live_machine()
+        .is_some_and(|it| it.released_devices.contains(name));
+    let max_doublings = if is_released { 0 } else { MAX_DOUBLINGS };
     let is_due = |failed: &FailedDeviceChange| {
-        let pause_ms = FIRST_REMINDER_MS << failed.failures.saturating_sub(1).min(MAX_DOUBLINGS);
+        let pause_ms = FIRST_REMINDER_MS << failed.failures.saturating_sub(1).min(max_doublings);
         placed.now_ms().abs_diff(failed.failed_at_ms) >= pause_ms
     };
-    change.is_removal() && failed_changes(placed).any(|failed| failed.change == *change && is_due(failed))
+    failed_changes(placed).any(|failed| failed.change == *change && is_due(failed))
 }
 
 fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDiff> {
@@ -143,6 +150,18 @@ fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDif
         if machine.disconnected_nics.contains(&nic.name) && desired.nics.contains(nic) {
             difference.live.push(DeviceChange::ReconnectNic(nic.name.clone()));
         }
+    }
+    // The removal is finished first, even if the device is wanted again: it is then added as a new one.
+    // A move or a restore goes on with the block nodes of a released disk.
+    let stored = &placed.context.vm.stored;
+    let is_copying = stored.disk_move().is_some() || stored.live_restore().is_some();
+    for name in machine.released_devices.iter().filter(|_| !is_copying) {
+        let removal = match runs.disks.iter().any(|disk| disk.name == *name) {
+            true => DeviceChange::RemoveDisk(name.clone()),
+            false => DeviceChange::RemoveNic(name.clone()),
+        };
+        difference.live.retain(|change| *change != removal);
+        difference.live.insert(0, removal);
     }
     Some(difference)
 }

@@ -46,6 +46,7 @@ impl MachineTask {
             "RESET" => self.state.send_modify(|state| state.resets += 1),
             "VSERPORT_CHANGE" => self.on_agent_port_change(event),
             "BLOCK_IO_ERROR" => self.handle_disk_error(event),
+            "DEVICE_DELETED" => self.on_device_deleted(event),
             // The failed requests are retried now, and fail again if the problem remains.
             "RESUME" => self.state.send_modify(|state| state.disk_error = None),
             _ => {}
@@ -67,6 +68,13 @@ impl MachineTask {
                 state.agent_port_open = is_open;
                 is_new
             });
+        }
+    }
+
+    fn on_device_deleted(&mut self, event: &QmpEvent) {
+        let device = event.data.get("device").and_then(Value::as_str);
+        if let Some(name) = device.and_then(|device| self.unplug_requests.remove(device)) {
+            self.state.send_if_modified(|state| state.released_devices.insert(name));
         }
     }
 

@@ -14,7 +14,7 @@ use super::context::GuestChannels;
 use super::error::MachineError;
 use super::migration::{MachineDescription, MigrationCommand};
 use super::{MachineAction, MachineState, PhaseError};
-use crate::argv::ResolvedImage;
+use crate::argv::{ResolvedImage, disk_device_id, nic_device_id};
 use crate::channel::{SocketError, socket};
 use crate::qga::QgaClient;
 
@@ -136,6 +136,18 @@ impl MachineCommand {
                 return None;
             }
         })
+    }
+
+    /// The id in QEMU and the name of the device that the guest is asked for.
+    pub fn device_to_release(&self) -> Option<(String, ShortName)> {
+        let MachineCommand::HotplugCommand(command) = self else {
+            return None;
+        };
+        match &**command {
+            HotplugCommand::RemoveDisk { name, .. } => Some((disk_device_id(name), name.clone())),
+            HotplugCommand::RemoveNic { name, .. } => Some((nic_device_id(name), name.clone())),
+            _ => None,
+        }
     }
 
     pub fn agent_policy(&self) -> Option<AgentPolicy> {

@@ -1,9 +1,10 @@
 //! The task that owns a machine. Only this task changes the machine's state.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plasmavmc_guard::wire::{ChildInfo, ChildKey, ExitReason};
-use plasmavmc_types::QemuRunState;
+use plasmavmc_types::{QemuRunState, ShortName};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -50,6 +51,8 @@ pub(super) struct MachineTask {
     reconnect: OptionalFuture<Result<ConnectedMonitor, ConnectError>>,
     /// The caller that waits for the guest to continue. The thaw begins as soon as the monitor responds.
     pub(super) thaw: Option<PendingThaw>,
+    /// The devices that the guest was asked to release, by their ids in QEMU. Such a request cannot be taken back.
+    pub(super) unplug_requests: BTreeMap<String, ShortName>,
     heartbeat: Interval,
 }
 
@@ -93,6 +96,7 @@ impl MachineTask {
             log_tail: String::new(),
             spec: Arc::new(record.spec.clone()),
             disconnected_nics: record.disconnected_nics.clone(),
+            released_devices: Default::default(),
             default_aio: record.placed.default_aio,
             supports_replicas: record.placed.copies,
         });
@@ -113,6 +117,7 @@ impl MachineTask {
             is_outdated: false,
             reconnect: None,
             thaw: None,
+            unplug_requests: BTreeMap::new(),
             heartbeat,
         };
         if let Some(reached) = reached {
@@ -308,6 +313,7 @@ impl MachineTask {
             state.phase = next_phase(state.phase, &PhaseEvent::ActionStarted(action));
             state.action = Some(action);
         });
+        self.unplug_requests.extend(command.device_to_release());
         let context = MachineContext {
             host: Arc::clone(&self.host),
             key: self.key,
@@ -338,7 +344,13 @@ impl MachineTask {
         if let Some(record) = outcome.record {
             self.record = *record;
         }
+        let is_listed = |name: &ShortName| {
+            let spec = &self.record.spec;
+            spec.disks.iter().any(|disk| disk.name == *name) || spec.nics.iter().any(|nic| nic.name == *name)
+        };
+        self.unplug_requests.retain(|_, name| is_listed(name));
         self.state.send_modify(|state| {
+            state.released_devices.retain(is_listed);
             if *state.spec != self.record.spec {
                 state.spec = Arc::new(self.record.spec.clone());
             }

@@ -99,6 +99,35 @@ fn a_card_that_the_guest_has_kept_is_reconnected_only_with_the_same_settings() {
 }
 
 #[test]
+fn a_device_that_is_wanted_again_and_was_released_late_is_removed_before_it_is_added() {
+    let card = Nic::new(name("net0"), MacAddress::in_qemu_range([1; 3]), NicNetwork::User);
+    let released = |device| {
+        let devices = |fields: &mut VmSpecFields| {
+            fields.disks = vec![disk("root"), disk("data")];
+            fields.nics = vec![card.clone()];
+        };
+        has_it(wants(running(), devices))
+            .local(|local| local.machine.as_mut().unwrap().released_devices = [name(device)].into())
+    };
+    released("net0").check("RemoveNic(ShortName(\"net0\"))");
+    released("data").check("RemoveDisk(ShortName(\"data\"))");
+    wants(released("data"), |fields| fields.disks[1].size_mb = 16).check("RemoveDisk(ShortName(\"data\"))");
+    let moving = released("data").cluster(|mut cluster| {
+        crate::snapshots::tests::change(&mut cluster, 1, |points| {
+            points.disk_move = Some(plasmavmc_types::DiskMove {
+                operation: crate::samples::operation_id(1),
+                sources: vec![disk("data")],
+                pool: PoolName::new("fast").unwrap(),
+                phase: plasmavmc_types::DiskMovePhase::Copying,
+                problem: None,
+            });
+        });
+        cluster
+    });
+    assert!(!matches!(moving.step(), Some(HostAction::ChangeDevice { .. })));
+}
+
+#[test]
 fn what_waits_for_the_next_start_is_told() {
     let bigger = wants(running(), |fields| fields.memory_mb = 2048).written("report running");
     bigger.check("nothing");
@@ -201,8 +230,20 @@ fn a_guest_that_keeps_a_disk_is_asked_again_less_and_less_often() {
         fields.disks = vec![disk("root"), disk("data")]
     }));
     let removed = wants(with_data, |fields| fields.disks.truncate(1));
-    for (failures, pause_ms) in [(1, 15_000), (2, 30_000), (u32::MAX, 3_840_000)] {
+    let pauses = [
+        (1, None, 15_000),
+        (2, None, 30_000),
+        (u32::MAX, None, 3_840_000),
+        (9, Some("data"), 15_000),
+    ];
+    for (failures, released, pause_ms) in pauses {
         let kept = removed.clone().local(|local| {
+            local
+                .machine
+                .as_mut()
+                .unwrap()
+                .released_devices
+                .extend(released.map(name));
             let unchanged = FailedDeviceChange {
                 change: DeviceChange::RemoveDisk(name("data")),
                 reason: "the guest did not release disk data".to_owned(),

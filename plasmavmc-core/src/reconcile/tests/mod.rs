@@ -171,6 +171,7 @@ fn machine(number: u32, observed: MachinePhase) -> ObservedMachine {
         log_tail: String::new(),
         spec: None,
         disconnected_nics: Default::default(),
+        released_devices: Default::default(),
         lacks_replica_support: false,
     }
 }

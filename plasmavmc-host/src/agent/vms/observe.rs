@@ -54,6 +54,7 @@ pub fn observe_machine(
         log_tail: text_tail(&state.log_tail),
         spec: (!is_gone).then_some(state.spec),
         disconnected_nics: state.disconnected_nics,
+        released_devices: state.released_devices,
         lacks_replica_support: !state.supports_replicas,
     }
 }
@@ -73,6 +74,7 @@ pub fn observe_exited(attempt: plasmavmc_types::AttemptId, exit: ExitReason, log
         log_tail: text_tail(log_tail),
         spec: None,
         disconnected_nics: Default::default(),
+        released_devices: Default::default(),
         lacks_replica_support: false,
     }
 }

@@ -235,6 +235,7 @@ impl World {
             guest: ReportedGuestInfo::default(),
             ready: None,
             disconnected_nics: Default::default(),
+            released_devices: Default::default(),
             lacks_replica_support: false,
             conditions: ShortName::new(condition)
                 .into_iter()

@@ -48,7 +48,7 @@ fn a_disk_is_removed_although_its_guest_has_missed_the_first_request_or_obeyed_i
         };
         let is_kept = |result| matches!(result, Err(MachineError::NotReleased { .. }));
         machine.cont().await?;
-        // QEMU lets nobody repeat a request from the first millisecond of its guest.
+        // QEMU lets nobody repeat a request from the first millisecond of its guest, and does not show that clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
         assert!(is_kept(remove("missed", Duration::ZERO).await));
         wait_for_boot(&machine).await?;
@@ -57,13 +57,11 @@ fn a_disk_is_removed_although_its_guest_has_missed_the_first_request_or_obeyed_i
         machine.pause().await?;
         assert!(is_kept(remove("late", Duration::ZERO).await));
         machine.resume().await?;
-        let released = exec(
-            "/bin/sh",
-            &["-c", "while ls /sys/block | grep -q vd; do usleep 50000; done"],
-        );
-        machine.agent().exec(&released, SOON).await?;
+        let mut state = machine.state();
+        let released = state.wait_for(|state| state.released_devices.iter().any(|it| it.as_str() == "late"));
+        drop(tokio::time::timeout(UNPLUG, released).await??);
         remove("late", UNPLUG).await?;
-        assert!(machine.state().borrow().spec.disks.is_empty());
+        assert!(state.borrow().spec.disks.is_empty() && state.borrow().released_devices.is_empty());
         machine.kill().await?;
         Ok(())
     });
