@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_core::vms::conditions::DEVICE_NOT_REMOVED;
 use plasmavmc_kvm::channel::ConsoleChunk;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackingImage, DesiredPower, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind,
@@ -9,6 +10,7 @@ use plasmavmc_types::{
 };
 use rustix::process::test_kill_process;
 
+use super::disks::disk;
 use super::place::{SOON, at_a_place, micro, pid_of, small, small_with};
 
 const BOOT: Duration = Duration::from_secs(180);
@@ -206,6 +208,29 @@ fn volumes_that_are_missing_are_made_and_kept() {
             .await;
         place.until_running(vm).await;
         assert_eq!(std::fs::read(file("vm-data")).unwrap()[0], 7, "a disk was made anew");
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_disk_that_is_removed_while_its_guest_boots_is_asked_for_again() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let spec = micro("boots").edit(|fields| fields.disks = vec![disk("root"), disk("data")]);
+        let (vm, _) = place.create(spec.unwrap()).await;
+        let before = place.until_running(vm).await;
+        let without_data = |record: &VmRecord| {
+            let spec = record.spec().edit(|fields| fields.disks.truncate(1));
+            record.with_spec(spec.unwrap()).unwrap()
+        };
+        place.want(vm, without_data).await;
+        let removed = |view: &plasmavmc_core::view::ClusterView| {
+            let status = &view.vms.get(&vm)?.status.as_ref()?.value;
+            let mut conditions = status.conditions.iter();
+            let is_kept = conditions.any(|condition| condition.name.as_str() == DEVICE_NOT_REMOVED);
+            (status.generation > before.generation && !is_kept).then_some(status.attempt)
+        };
+        assert_eq!(place.until("removed", BOOT, removed).await, before.attempt);
         agent.stop().await;
     });
 }
