@@ -146,7 +146,8 @@ enum Command {
         long_about = "Looks for what the other commands need and installs what is missing: Debian packages with apt-get \
                       (through sudo where you are not root), rustfmt and clippy with rustup. cargo-deny, \
                       cargo-nextest, grpcurl, mdBook and Node.js go into target/tools: from conda-forge if you have \
-                      micromamba, mamba or conda, and otherwise with pip. Where it may not install, it names what to install and exits 1."
+                      micromamba, mamba or conda, and otherwise with pip or cargo. Without conda, install Node.js 26 yourself. \
+                      Where it may not install, it names what to install and exits 1."
     )]
     Setup {
         /// Also fetch the peers that `bench` compares with (unpacked into target/tools, never installed)
