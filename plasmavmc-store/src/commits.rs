@@ -30,7 +30,7 @@ impl CommitLatency {
         // The closure always returns a value, so this cannot fail.
         let _ = self
             .average_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |average| Some(next(average)));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |average| Some(next(average)));
     }
 
     /// Why nothing can be written although there is a quorum.

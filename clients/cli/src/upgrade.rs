@@ -51,7 +51,7 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if let Some(path) = &args.file {
         let file = tokio::fs::read(path).await;
         let file = file.map_err(|error| Failure::io(format!("read {}", path.display()), error))?;
-        sha256 = format!("{:x}", Sha256::digest(&file));
+        sha256 = hex::encode(Sha256::digest(&file));
         ask(format!("{} (SHA-256 {sha256})", path.display()))?;
         for host in &hosts {
             let sent = send_package(context, host, &file, &sha256, args.back).await;

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
 use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_types::{Repository, Retention};
+use rustic_core::jiff::tz::TimeZone;
+use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use rustic_core::{CheckOptions, FileType};
 

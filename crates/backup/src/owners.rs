@@ -13,7 +13,7 @@ use crate::read::{OpenRepository, parse_backup, read_each};
 pub const CLAIM_TAG: &str = "plasmavmc-claim";
 
 pub fn now_ms() -> u64 {
-    jiff::Timestamp::now().as_millisecond().unsigned_abs()
+    rustic_core::jiff::Timestamp::now().as_millisecond().unsigned_abs()
 }
 
 pub fn parse_claims(snapshot: &SnapshotFile) -> serde_json::Result<Vec<Claim>> {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use jiff::Zoned;
 use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
 use plasmavmc_types::{ClusterId, Inventory, Repository, Retention, VmId};
+use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
     CheckOptions, ConfigOptions, Credentials, FileType, KeepOptions, KeyOptions, PruneOptions, ReadBackend,
@@ -253,8 +253,8 @@ pub fn prune_repository(opened: &OpenRepository) -> Result<(), BackupError> {
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
-    use jiff::tz::TimeZone;
+    use rustic_core::jiff::Timestamp;
+    use rustic_core::jiff::tz::TimeZone;
 
     use super::*;
 

@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 
-use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use plasmavmc_backup_protocol::{Backup, BackupError, NewBackup, WorkerFrame};
 use plasmavmc_types::Inventory;
+use rustic_core::jiff::tz::TimeZone;
+use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
 use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
 

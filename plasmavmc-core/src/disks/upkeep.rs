@@ -160,7 +160,7 @@ impl Owner {
             return Some(Action::Checkpoint(purpose));
         }
         if let Some(repair) = self.scrub.next_repair(input, &files, &trusted) {
-            return Some(repair).filter(|_| !self.round.is_scrub_over);
+            return (!self.round.is_scrub_over).then_some(repair);
         }
         if self.round.is_upkeep_over {
             return None;

@@ -114,7 +114,7 @@ mod tests {
                     clock_offset_ms: 0,
                     refusal: Some("no guard".to_owned()),
                 };
-                probes.record(host, Some(answer).filter(|_| host != host_id(7)));
+                probes.record(host, (host != host_id(7)).then_some(answer));
             }
         }
         assert_eq!((probes.refusals.len(), probes.unreachable.len()), (49, 1));

@@ -1,4 +1,3 @@
-use plasmavmc_types::*;
 use proptest::prelude::*;
 use uuid::Uuid;
 

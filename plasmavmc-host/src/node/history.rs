@@ -43,12 +43,12 @@ impl UsageRecorder {
     pub async fn run(local: Arc<LocalNode>) {
         let (mut sampler, mut ticks) = (HostSampler::default(), interval(SAMPLE_INTERVAL));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for round in 1_u64.. {
+        for round in (1..=PRUNE_EVERY).cycle() {
             ticks.tick().await;
             let local = Arc::clone(&local);
             let recorded = tokio::task::spawn_blocking(move || {
                 let (report, usage) = sampler.sample();
-                let error = local.recorder.write(&local, usage, round % PRUNE_EVERY == 0).err();
+                let error = local.recorder.write(&local, usage, round == PRUNE_EVERY).err();
                 let history_error = error
                     .map(|error| format!("cannot record the history: {error}"))
                     .unwrap_or_default();

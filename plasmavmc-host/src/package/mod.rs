@@ -317,7 +317,7 @@ async fn save_package(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<
     }
     file.flush().await?;
     file.sync_all().await?;
-    let arrived = format!("{:x}", hash.finalize());
+    let arrived = hex::encode(hash.finalize());
     (arrived == sha256).then_some(()).ok_or(PackageError::Corrupt)
 }
 

@@ -127,7 +127,7 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<QemuFeatures
     let digest = Sha256::digest(features.join(","));
     let processor = CpuCapabilities {
         kind: format!("{accelerator} {}", properties.get("vendor")?.as_str()?),
-        features: digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
+        features: hex::encode(&digest[..8]),
         flags: CpuFeatureSet::from_names(features),
         models: BASELINE_CPU_MODELS
             .into_iter()

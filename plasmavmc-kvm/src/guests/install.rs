@@ -101,7 +101,7 @@ pub async fn install_agent(machine: &Machine, path: &Path) -> Result<InstallOutc
         path: path.to_owned(),
         source,
     })?;
-    let sha256 = format!("{:x}", Sha256::digest(&program));
+    let sha256 = hex::encode(Sha256::digest(&program));
     let run = async |arguments: &[&str]| {
         run_script_step(
             machine.agent(),

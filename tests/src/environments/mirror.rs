@@ -84,7 +84,7 @@ fn add_image(repository: &Path, tag: &str, program: &str, layer: &[u8]) -> Resul
         std::fs::create_dir_all(repository.join(kind))?;
         std::fs::write(repository.join(kind).join(name), bytes)
     };
-    let digest = |bytes: &[u8]| format!("sha256:{:x}", Sha256::digest(bytes));
+    let digest = |bytes: &[u8]| format!("sha256:{}", hex::encode(Sha256::digest(bytes)));
     let blob = |media_type: &str, bytes: &[u8]| -> Result<Value> {
         put("blobs", &digest(bytes), bytes)?;
         Ok(json!({ "mediaType": media_type, "size": bytes.len(), "digest": digest(bytes) }))

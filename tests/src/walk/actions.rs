@@ -374,7 +374,8 @@ impl Lane<'_> {
 
     fn move_command(&mut self, action: Action, vm: &Vm) -> String {
         let name = &vm.name;
-        let host = Some(self.other_host(vm)).filter(|_| self.random.random_ratio(2, 3));
+        let host = self.other_host(vm);
+        let host = self.random.random_ratio(2, 3).then_some(host);
         let mut pools = self.walk.world.pools();
         pools.retain(|pool| Some(*pool) != first_pool(vm));
         match action {

@@ -112,7 +112,8 @@ fn a_pass_is_recorded_without_a_new_run_and_the_record_is_no_change_of_the_code(
     tree.write("main.rs", "");
     tree.finish("kv", 0);
     tree.commit();
-    run(&tree.checkout, &options("kv --record")).unwrap();
+    let code = run(&tree.checkout, &options("kv --record")).unwrap();
+    assert_eq!(code, ExitCode::SUCCESS);
     assert_eq!(record::read_results(&tree.checkout.root).unwrap()["kv"]["dirty"], false);
     tree.write("runbooks/a.md", "command\n| 2 s |\n");
     tree.write("docs/proofs.json.new", "left by a kill");

@@ -297,7 +297,7 @@ fn parse_past_time(text: &str) -> Result<u64, String> {
         Some(
             text.parse::<jiff::civil::DateTime>()
                 .ok()?
-                .to_zoned(jiff::tz::TimeZone::system())
+                .to_zoned_datetime(jiff::tz::TimeZone::system())
                 .ok()?
                 .timestamp(),
         )

@@ -31,7 +31,7 @@ fn extent<'a>(image: &'a [u8], record: &[u8]) -> &'a [u8] {
 }
 
 fn text(tree: u8, bytes: &[u8]) -> String {
-    let wide = bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
+    let wide = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes);
     match tree {
         PRIMARY => String::from_utf8(bytes.to_vec()).unwrap(),
         _ => String::from_utf16(&wide.collect::<Vec<_>>()).unwrap(),
@@ -41,7 +41,9 @@ fn text(tree: u8, bytes: &[u8]) -> String {
 /// Reads the label and the files of one tree.
 fn read(image: &[u8], tree: u8) -> (String, Vec<(String, &[u8])>) {
     let mut descriptors = image[16 * SECTOR..]
-        .chunks_exact(SECTOR)
+        .as_chunks::<SECTOR>()
+        .0
+        .iter()
         .take_while(|sector| sector[0] != 255);
     let descriptor = descriptors.find(|sector| sector[0] == tree).unwrap();
     assert_eq!(&descriptor[1..7], b"CD001\x01");

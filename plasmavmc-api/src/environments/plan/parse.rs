@@ -266,7 +266,7 @@ fn parse_scripts(
         let hash = Sha256::new().chain_update(&script.run).chain_update([0]);
         Some(DeclaredScript {
             name,
-            sha256: format!("{:x}", hash.chain_update(&script.check).finalize()),
+            sha256: hex::encode(hash.chain_update(&script.check).finalize()),
             run: script.run,
             check: script.check,
             tries: or_default(script.tries, DEFAULT_SCRIPT_TRIES),

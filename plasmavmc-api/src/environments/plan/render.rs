@@ -49,7 +49,7 @@ pub fn render(
         name,
         changes,
         unchanged: plan.unchanged,
-        digest: format!("{:x}", renderer.hash.finalize()),
+        digest: hex::encode(renderer.hash.finalize()),
         creates: plan.creates,
         notes: plan.notes,
     })

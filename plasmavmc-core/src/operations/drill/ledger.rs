@@ -26,7 +26,7 @@ pub fn count_lost(file: &[u8], flushed: u64) -> (usize, usize) {
     let drill = flushed >> 32;
     let numbers = flushed.saturating_sub(SLOTS).max(drill << 32) + 1..=flushed;
     let is_kept = |number: &u64| {
-        let slot = file.chunks_exact(BLOCK_BYTES).nth((number % SLOTS) as usize);
+        let slot = file.as_chunks::<BLOCK_BYTES>().0.get((number % SLOTS) as usize);
         let is_recent = |word: u64| word >> 32 == drill && word >= *number && word % SLOTS == number % SLOTS;
         slot.is_some_and(|slot| slot.as_chunks().0.iter().all(|it| is_recent(u64::from_le_bytes(*it))))
     };

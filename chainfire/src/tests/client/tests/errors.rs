@@ -42,7 +42,7 @@ impl FaultyKv {
         self.calls.fetch_add(1, Ordering::SeqCst);
         let taken = self
             .faults_left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
         if taken.is_ok() { Err(self.error.clone()) } else { Ok(()) }
     }
 }

@@ -49,8 +49,8 @@ pub(super) fn check_header(file: &UntrustedFile) -> Result<(), ImportError> {
 
 /// The offset of an entry. Both tables have 32-byte entries that begin with an ID.
 fn table_entry_offset(table: &HeaderBytes, first: usize, id: [u8; 16]) -> Result<usize, ImportError> {
-    let entries = table.0.get(first..).unwrap_or_default().chunks_exact(32);
-    let found = entries.enumerate().find(|(_, entry)| entry.starts_with(&id));
-    let offset = found.map(|(index, _)| first + index * 32);
+    let (entries, _) = table.0.get(first..).unwrap_or_default().as_chunks::<32>();
+    let found = entries.iter().position(|entry| entry.starts_with(&id));
+    let offset = found.map(|index| first + index * 32);
     offset.ok_or_else(|| refusal_error("is damaged or truncated: its region or metadata table is incomplete"))
 }
