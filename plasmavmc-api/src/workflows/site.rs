@@ -327,7 +327,7 @@ impl SiteItem<'_> {
         self.item
             .commit(|view, _| Ok(transfer::abort_hand_over(view, vm)))
             .await?;
-        if !was_running || self.view(|view| transfer::state(view, vm).is_some()) {
+        if !was_running || !self.view(|view| transfer::starts_after_hand_over(view, vm)) {
             return Ok("the VM keeps its disks here".to_owned());
         }
         self.item

@@ -27,7 +27,9 @@ use crate::snapshots::{self, VmDisks, edit_restore_points};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
-use crate::vms::lifecycle::{Rejection, check_disks_settled, check_not_transferred, is_paused_by_user, rejection};
+use crate::vms::lifecycle::{
+    Rejection, check_disks_settled, check_not_transferred, is_held_at_start, is_paused, is_paused_by_user, rejection,
+};
 
 pub fn author(view: &ClusterView) -> Author {
     let host = view
@@ -314,6 +316,11 @@ pub fn abort_hand_over(view: &ClusterView, vm: VmId) -> Option<Transaction> {
         .filter(|_| matches!(state(view, vm), Some(TransferState::Leaving { .. })))
 }
 
+/// Whether a VM that ran before its hand-over is started when that has ended. One that is paused was never stopped.
+pub fn starts_after_hand_over(view: &ClusterView, vm: VmId) -> bool {
+    state(view, vm).is_none() && !view.vms.get(&vm).is_some_and(is_paused)
+}
+
 /// Marks the disks here as outdated, before the claim makes this cluster their owner.
 pub fn begin_return(view: &ClusterView, target: &ShortName, claim: &Claim) -> Option<Transaction> {
     let backup = claim.backup.clone()?;
@@ -331,7 +338,9 @@ pub fn settle(view: &ClusterView, vm: VmId, target: &ShortName) -> Option<Transa
 
 /// What makes a VM run that has become this cluster's own.
 pub fn wake_action(view: &ClusterView, vm: VmId) -> OperationKind {
-    if view.vms.get(&vm).is_some_and(is_paused_by_user) {
+    // Only a user releases a VM that was started paused.
+    let resumes = |vm: &VmView| is_paused_by_user(vm) && !is_held_at_start(vm);
+    if view.vms.get(&vm).is_some_and(resumes) {
         OperationKind::Resume
     } else {
         OperationKind::Start

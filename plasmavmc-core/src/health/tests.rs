@@ -255,6 +255,12 @@ fn a_vm_that_the_controller_does_not_start_is_listed_with_the_rule_that_waits() 
     check(&lapsed, healing(Cause::Dependency), "waiting for VM vm2");
     let stopped = depending_on(needed().with_power_off(2), 2);
     check(&stopped, person(Cause::Dependency), "waiting for VM vm2");
+    let held = needed().with_placement(2, 2).with_vm_status(2, |fields| {
+        let cause = PauseCause::Requested;
+        (fields.state, fields.process) = (ObservedState::Paused { cause }, Some(qemu_process()));
+        fields.qemu = Some(plasmavmc_types::QemuRunState::PreLaunch);
+    });
+    check(&depending_on(held, 2), person(Cause::Dependency), "waiting for VM vm2");
     let stuck = depending_on(protected().with_custom_vm(2, |fields| fields.memory_mb = 9000), 2);
     check(&stuck, person(Cause::Dependency), "waiting for VM vm2");
 }

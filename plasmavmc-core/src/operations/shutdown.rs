@@ -10,6 +10,7 @@ use super::plans::in_dependency_order;
 use super::upgrade::{missing_replica, running_attempt};
 use crate::replicas::ReplicaSet;
 use crate::view::{ClusterView, HeartbeatAges, VmView};
+use crate::vms::lifecycle::is_paused;
 use crate::vms::visible;
 
 /// How long a VM may take to start after its host is back.
@@ -94,11 +95,6 @@ pub fn killed_vms(view: &ClusterView, hosts: &[HostId]) -> Vec<String> {
 
 /// A VM that cannot shut down, and so would be killed if its migration failed.
 pub fn paused_vm(view: &ClusterView, host: HostId) -> Option<VmId> {
-    let is_paused = |vm: &VmView| {
-        vm.status
-            .as_ref()
-            .is_some_and(|it| matches!(it.value.state, ObservedState::Paused { .. }))
-    };
     view.vms
         .iter()
         .find(|(_, vm)| vm.host() == Some(host) && is_paused(vm))

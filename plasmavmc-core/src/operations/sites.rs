@@ -9,7 +9,7 @@ use super::workflow::WorkflowBuilder;
 use crate::backups::is_damaged;
 use crate::backups::transfer::{check_can_leave, new_claims, other_owner, should_run};
 use crate::view::{ClusterView, VmView};
-use crate::vms::lifecycle::{Rejection, check_not_transferred, is_paused_by_user, rejection};
+use crate::vms::lifecycle::{Rejection, check_not_transferred, is_paused, rejection};
 
 /// Generous, because a guest may install updates while it shuts down.
 const STOP_TIMEOUT_S: u32 = 1800;
@@ -44,8 +44,8 @@ pub fn hand_over_workflow(
     {
         return Err(refusal);
     }
-    if is_paused_by_user(stored) {
-        let message = format!("VM {name} is paused, so its guest cannot shut down: resume or stop it first");
+    if is_paused(stored) {
+        let message = format!("VM {name} is paused, so its guest cannot shut down: resume it, or stop it with force");
         return Err(rejection(Reason::VmPaused, message).with_detail("vm", name));
     }
     let (site, was_running) = (|action| WorkAction::Site(target.clone(), action), should_run(stored));

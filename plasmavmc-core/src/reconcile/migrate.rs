@@ -33,7 +33,7 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::Stored;
 use crate::vms::conditions::{DISK_FULL, no_space_reason};
-use crate::vms::lifecycle::is_paused_by_user;
+use crate::vms::lifecycle::migrates_paused;
 
 /// `Break`: this is the VM's next step, or it has none now. `Continue`: the other rules decide.
 type MigrationStep = ControlFlow<Option<HostAction>>;
@@ -68,7 +68,7 @@ pub(super) fn next_migration_step(context: &VmContext<'_>) -> MigrationStep {
             Break(is_idle.then_some(HostAction::ResumeOnSource {
                 vm,
                 attempt,
-                stays_paused: is_paused_by_user(stored),
+                stays_paused: migrates_paused(stored),
             }))
         }
         _ => Continue(()),
@@ -105,7 +105,7 @@ fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Mi
         return Break(commands::next_operation_update(placed));
     }
     let local = placed.context.local;
-    let stays_paused = is_paused_by_user(&placed.context.vm.stored);
+    let stays_paused = migrates_paused(&placed.context.vm.stored);
     let is_pending = match machine.observed {
         // One that does not respond to its thaw is reported, so that it can be killed.
         MachinePhase::Frozen if local.silence.is_none() => return Break(None),
@@ -140,7 +140,7 @@ pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Tr
     else {
         return change;
     };
-    let state = if is_paused_by_user(&placed.context.vm.stored) {
+    let state = if migrates_paused(&placed.context.vm.stored) {
         "paused"
     } else {
         "running"
@@ -304,7 +304,7 @@ impl<'a> MigrationContext<'a> {
         }
         match machine.observed {
             MachinePhase::Running => None,
-            MachinePhase::Paused(PauseCause::Requested) if is_paused_by_user(&self.context.vm.stored) => None,
+            MachinePhase::Paused(PauseCause::Requested) if migrates_paused(&self.context.vm.stored) => None,
             MachinePhase::Frozen => Some("the source host has lost contact with the cluster"),
             MachinePhase::Unreachable => Some("QEMU is not responding"),
             MachinePhase::Paused(cause) => {
@@ -333,7 +333,7 @@ impl<'a> MigrationContext<'a> {
             leased: receiver.leased,
             state: ObservedState::Migrating,
             process: Some(receiver.process),
-            qemu: is_paused_by_user(&self.context.vm.stored).then_some(QemuRunState::Paused),
+            qemu: migrates_paused(&self.context.vm.stored).then_some(QemuRunState::Paused),
             conditions: Vec::new(),
             since_ms: now_ms,
             ..placed.status()?.value.clone().into()

@@ -13,7 +13,7 @@ use super::{HostAction, devices, disk_space, exits, hang, migrate};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
-use crate::vms::lifecycle::is_paused_by_user;
+use crate::vms::lifecycle::migrates_paused;
 
 /// How long a guest with an unresponsive agent may take to power off after the operation was abandoned, for example
 /// while it installs updates.
@@ -90,7 +90,7 @@ fn observed_state(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMa
         MachinePhase::Running | MachinePhase::Rebooting => ObservedState::Running,
         MachinePhase::Paused(cause) => ObservedState::Paused { cause },
         // After a failed migration, only the status knows that the guest was paused.
-        MachinePhase::Frozen if is_paused_by_user(&placed.context.vm.stored) => status.state.clone(),
+        MachinePhase::Frozen if migrates_paused(&placed.context.vm.stored) => status.state.clone(),
         // Only the status knows that the guest still has to be resumed.
         MachinePhase::Frozen if placed.context.vm.stored.is_arriving() => ObservedState::Migrating,
         MachinePhase::Frozen => ObservedState::Frozen,

@@ -170,7 +170,7 @@ fn decide_admission(
         OperationKind::Delete if !force_delete => delete_verdict(visible.state),
         // The host must record or refuse this pause, or the VM would resume by itself.
         OperationKind::Pause if may_resume && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
-        OperationKind::Migrate if visible.state == VmState::Paused && !is_paused_by_user(vm) => {
+        OperationKind::Migrate if visible.state == VmState::Paused && !migrates_paused(vm) => {
             AdmissionVerdict::Refused(
                 Reason::VmPaused,
                 "it has not booted yet, or waits after an error; resume it first",
@@ -251,16 +251,28 @@ pub fn admission_verdict(kind: OperationKind, state: VmState) -> AdmissionVerdic
     }
 }
 
-/// Whether a guest that has run stays paused until a user resumes it.
+/// Whether QEMU has stopped the guest, for whatever reason.
+pub(crate) fn is_paused(vm: &VmView) -> bool {
+    vm.current_status()
+        .is_some_and(|status| matches!(status.value.state, ObservedState::Paused { .. }))
+}
+
+/// Whether a guest stays paused until a user resumes it.
 pub(crate) fn is_paused_by_user(vm: &VmView) -> bool {
     vm.current_status()
         .is_some_and(|Stored { value: status, .. }| match status.state {
             ObservedState::Paused {
                 cause: PauseCause::Requested,
-            } => no_space_reason(status).is_none() && status.qemu != Some(QemuRunState::PreLaunch),
+            } => no_space_reason(status).is_none(),
             ObservedState::Migrating => status.qemu == Some(QemuRunState::Paused),
             _ => false,
         })
+}
+
+/// Whether a guest can migrate while a user has it paused. It must have executed since its start or its last reset.
+pub(crate) fn migrates_paused(vm: &VmView) -> bool {
+    let has_run = |status: &Stored<VmStatus>| status.value.qemu != Some(QemuRunState::PreLaunch);
+    is_paused_by_user(vm) && vm.current_status().is_some_and(has_run)
 }
 
 /// Whether a VM was started paused, and its guest has not executed yet.

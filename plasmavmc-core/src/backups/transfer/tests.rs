@@ -1,11 +1,11 @@
-use plasmavmc_types::{Backup, ClusterId, OperationState};
+use plasmavmc_types::{Backup, ClusterId, OperationState, PauseCause, QemuRunState};
 
 use super::*;
 use crate::backups::plans_for_vm;
 use crate::backups::tests::{backed_up, backup_task, plan, planned};
 use crate::operations::sites::{Reclaim, hand_over_workflow};
 use crate::operations::workflow::WorkflowBuilder;
-use crate::samples::{Cluster, host_id, operation_id, vm_id};
+use crate::samples::{Cluster, host_id, operation_id, qemu_process, vm_id};
 use crate::snapshots::tests::{change, name, with_work};
 use crate::view::HeartbeatAges;
 use crate::vms::lifecycle::admit_operation;
@@ -196,6 +196,38 @@ fn a_vm_neither_leaves_through_a_damaged_target_nor_is_reclaimed_after_it_has_ru
     view.backup_targets.get_mut(&target).unwrap().value.problem = crate::backups::DAMAGED_PREFIX.to_owned();
     let refusal = hand_over_workflow(WorkflowBuilder::new(&mut new_id), &view, vm_id(1), &target);
     assert_eq!(refusal.unwrap_err().reason, Reason::RepositoryDamaged);
+}
+
+fn paused(cause: PauseCause, qemu: QemuRunState) -> Cluster {
+    planned().with_vm_status(1, |status| {
+        status.volumes = planned().view.vm_record(vm_id(1)).unwrap().spec().own_volumes();
+        status.state = ObservedState::Paused { cause };
+        (status.process, status.qemu) = (Some(qemu_process()), Some(qemu));
+    })
+}
+
+#[test]
+fn a_paused_vm_is_not_handed_over_and_not_started_by_the_cleanup() {
+    for (cause, qemu) in [
+        (PauseCause::Requested, QemuRunState::Paused),
+        // QEMU reports this for a paused guest that was reset.
+        (PauseCause::Requested, QemuRunState::PreLaunch),
+        (PauseCause::GuestPanicked, QemuRunState::GuestPanicked),
+    ] {
+        let (view, mut new_id) = (paused(cause, qemu).view, || operation_id(9));
+        let refusal = hand_over_workflow(WorkflowBuilder::new(&mut new_id), &view, vm_id(1), &name("nas"));
+        assert_eq!(refusal.unwrap_err().reason, Reason::VmPaused);
+        assert!(!starts_after_hand_over(&view, vm_id(1)));
+    }
+    let stopped = planned().with_power_off(1).with_vm_state(1, ObservedState::Stopped);
+    assert!(starts_after_hand_over(&stopped.view, vm_id(1)));
+}
+
+#[test]
+fn a_vm_that_was_reset_while_it_was_paused_stays_paused_when_it_is_reclaimed() {
+    let view = paused(PauseCause::Requested, QemuRunState::PreLaunch).view;
+    assert!(!should_run(&view.vms[&vm_id(1)]));
+    assert_eq!(wake_action(&view, vm_id(1)), OperationKind::Resume);
 }
 
 #[test]
