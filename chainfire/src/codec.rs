@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
 
 use crate::proto;
-use crate::types::{EncodedCommands, Entry, LogId, MemberId, Membership, Peer, StoredMembership, Vote};
+use crate::types::{EncodedCommands, Entry, LogId, MemberId, Membership, Peer, StoredMembership, Vote, new_log_id};
 
 /// Why a message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,7 +37,7 @@ impl From<LogId> for proto::LogId {
 
 impl From<proto::LogId> for LogId {
     fn from(id: proto::LogId) -> Self {
-        LogId::new(CommittedLeaderId::new(id.term, id.leader), id.index)
+        new_log_id(id.term, id.leader, id.index)
     }
 }
 
@@ -96,9 +96,6 @@ impl TryFrom<proto::Membership> for Membership {
         for proto::VoterSet { ids } in membership.voters {
             let mut set = BTreeSet::new();
             for id in ids {
-                if !peers.contains_key(&id) {
-                    return Err(CodecError::UnknownVoter { id });
-                }
                 if !set.insert(id) {
                     return Err(CodecError::DuplicateMember { id });
                 }
@@ -108,7 +105,7 @@ impl TryFrom<proto::Membership> for Membership {
             }
             sets.push(set);
         }
-        Ok(Membership::new(sets, peers))
+        Membership::new(sets, peers).map_err(|error| CodecError::UnknownVoter { id: error.node_id })
     }
 }
 
@@ -201,7 +198,7 @@ mod tests {
             *held.get_joint_config(),
             vec![BTreeSet::from([4, 9]), BTreeSet::from([1, 2])]
         );
-        assert_eq!(held.learner_ids().collect::<Vec<_>>(), vec![7]);
+        assert_eq!(held.non_write_voter_ids().collect::<Vec<_>>(), vec![7]);
         assert_eq!(proto::Membership::from(&held), sent);
     }
 
@@ -240,7 +237,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_entry_survives() {
-        let log_id = LogId::new(CommittedLeaderId::new(7, 3), 41);
+        let log_id = new_log_id(7, 3, 41);
         let payloads = [
             EntryPayload::Blank,
             EntryPayload::Normal(EncodedCommands(Bytes::new())),

@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+/// Needed to read the metrics of a [`Raft`].
+pub use openraft::rt::WatchReceiver;
+use openraft::type_config::alias;
 
 use crate::kv::TxnResult;
 use crate::proto;
@@ -26,6 +29,12 @@ pub struct Peer {
 pub struct EncodedCommands(pub Bytes);
 
 impl fmt::Debug for EncodedCommands {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Display for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Commands({} bytes)", self.0.len())
     }
@@ -63,15 +72,20 @@ openraft::declare_raft_types!(
         R = CommandResults,
         NodeId = MemberId,
         Node = Peer,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = SnapshotFile,
-        AsyncRuntime = openraft::TokioRuntime,
 );
 
-pub type LogId = openraft::LogId<MemberId>;
-pub type Vote = openraft::Vote<MemberId>;
-pub type Entry = openraft::Entry<TypeConfig>;
+type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, MemberId>;
+pub type LogId = openraft::LogId<LeaderId>;
+pub type Vote = openraft::Vote<LeaderId>;
+pub type Payload = openraft::EntryPayload<EncodedCommands, Membership>;
+pub type Entry = openraft::Entry<LeaderId, Payload>;
 pub type Membership = openraft::Membership<MemberId, Peer>;
-pub type StoredMembership = openraft::StoredMembership<MemberId, Peer>;
-pub type StorageError = openraft::StorageError<MemberId>;
-pub type Raft = openraft::Raft<TypeConfig>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
+pub type RaftStatus = openraft::RaftMetrics<TypeConfig>;
+pub type Raft = openraft::Raft<TypeConfig, crate::state::StateMachine>;
+
+pub fn new_log_id(term: u64, leader: MemberId, index: u64) -> LogId {
+    LogId::new(LeaderId { term, node_id: leader }, index)
+}

@@ -1,4 +1,5 @@
-//! Stands in for the crate of this name, of which the Raft log uses three calls to time its writes.
+//! Stands in for the crate of this name, of which the Raft log uses three calls to time its writes. openraft only
+//! names its types.
 //!
 //! The original builds look-up tables for sixteen resolutions when the first histogram is made, 26 MB that stay: more
 //! than a third of what a member of a small cluster took. The log uses one resolution, and this crate has that one,
@@ -26,9 +27,21 @@ pub struct Histogram {
 /// The values below which so many percent of all are; 0 where nothing was recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PercentileStats {
+    pub samples: u64,
+    pub p0_1: u64,
+    pub p1: u64,
+    pub p5: u64,
+    pub p10: u64,
     pub p50: u64,
     pub p90: u64,
     pub p99: u64,
+    pub p99_9: u64,
+}
+
+impl std::fmt::Display for PercentileStats {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{self:?}")
+    }
 }
 
 impl Default for Histogram {
@@ -47,16 +60,22 @@ impl Histogram {
 
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
-            p50: self.percentile(50),
-            p90: self.percentile(90),
-            p99: self.percentile(99),
+            samples: self.buckets.iter().copied().fold(0, u64::saturating_add),
+            p0_1: self.quantile(1),
+            p1: self.quantile(10),
+            p5: self.quantile(50),
+            p10: self.quantile(100),
+            p50: self.quantile(500),
+            p90: self.quantile(900),
+            p99: self.quantile(990),
+            p99_9: self.quantile(999),
         }
     }
 
     /// The middle of the bucket that holds the value of this rank.
-    fn percentile(&self, percent: u128) -> u64 {
+    fn quantile(&self, per_mille: u128) -> u64 {
         let total: u128 = self.buckets.iter().copied().map(u128::from).sum();
-        let rank = (total * percent).div_ceil(100);
+        let rank = (total * per_mille).div_ceil(1000);
         let mut below = 0;
         for (bucket, count) in self.buckets.iter().enumerate() {
             below += u128::from(*count);
@@ -111,8 +130,8 @@ mod tests {
         let mut histogram = Histogram::default();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
         histogram.record(3);
-        let only = PercentileStats { p50: 3, p90: 3, p99: 3 };
-        assert_eq!(histogram.percentile_stats(), only);
+        let only = histogram.percentile_stats();
+        assert_eq!([only.samples, only.p0_1, only.p50, only.p99_9], [1, 3, 3, 3]);
         let mut histogram = Histogram::default();
         for value in 1..=1000 {
             histogram.record(value);

@@ -12,7 +12,7 @@ use std::{
 };
 
 #[cfg(feature = "faults")]
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 #[cfg(feature = "faults")]
 use raft_log::api::raft_log_writer::RaftLogWriter;
 
@@ -81,11 +81,11 @@ impl LogFaults {
 pub fn append_without_sync(
     writer: &Arc<LogWriter>,
     entries: Vec<(StoredLogId, StoredPayload)>,
-    callback: LogFlushed<TypeConfig>,
+    callback: IOFlushed<TypeConfig>,
 ) -> io::Result<()> {
     const MIN_DELAY: Duration = Duration::from_millis(50);
     writer.submit_write(None, |log| log.append(entries).map(drop))?;
-    callback.log_io_completed(Ok(()));
+    callback.io_completed(Ok(()));
     if !writer.faults().write_is_due.swap(true, Ordering::AcqRel) {
         let writer = Arc::clone(writer);
         std::thread::spawn(move || {

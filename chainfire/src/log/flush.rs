@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
 use super::sync_gate::PendingSync;
@@ -14,9 +14,8 @@ use crate::types::TypeConfig;
 
 /// Notified when a write is durable. If this is dropped without a notification, the write counts as failed.
 pub enum SyncWaiter {
-    Append(LogFlushed<TypeConfig>),
-    /// The append was acknowledged early.
-    EarlyAck(PendingSync),
+    /// An append without entries has no pending sync.
+    Append(IOFlushed<TypeConfig>, Option<PendingSync>),
     Caller(oneshot::Sender<io::Result<()>>),
 }
 
@@ -27,9 +26,12 @@ impl SyncWaiter {
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         };
         match self {
-            SyncWaiter::Append(flushed) => flushed.log_io_completed(result),
-            SyncWaiter::EarlyAck(pending) if result.is_ok() => pending.confirm(),
-            SyncWaiter::EarlyAck(failed) => drop(failed),
+            SyncWaiter::Append(flushed, pending) => {
+                if let Some(pending) = pending.filter(|_| result.is_ok()) {
+                    pending.confirm();
+                }
+                flushed.io_completed(result);
+            }
             // The caller may have gone away, but the write is durable.
             SyncWaiter::Caller(reply) => drop(reply.send(result)),
         }

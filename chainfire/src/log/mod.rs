@@ -2,7 +2,7 @@
 //!
 //! It guarantees that everything that was acknowledged exists after any crash, in order and unaltered, or the member
 //! refuses to start. What must never happen: a log opens that is shorter than what was acknowledged; a read returns an
-//! entry that was not written; unsynced data becomes visible outside.
+//! entry that was not written; unsynced data is acknowledged or applied.
 //!
 //! ```text
 //! openraft ── store ── writer ──────▶ thread of raft-log: writev, fdatasync
@@ -17,8 +17,7 @@
 //! - `watermark`: a log whose end is missing opens without an error, so its end position is also stored elsewhere;
 //! - `open`: the member promises nothing before everything that was read is synced (again, if necessary);
 //! - `writer`: the first error stops all writes; an acknowledged write is in the watermark first;
-//! - `sync_gate`: entries that a leader replicates before its own sync are applied and reported as committed only
-//!   after it;
+//! - `sync_gate`: entries are applied only after their sync, and the unsynced end is bounded;
 //! - chunks are small, because the newest one is held in memory completely.
 //!
 //! Two things are not guaranteed. If a truncation is the very last record, a crash may undo it. This is harmless: the

@@ -13,7 +13,6 @@ use super::error::{OpenError, RollbackEvidence};
 use super::payload::LogTypes;
 use super::watermark::{DurablePosition, Watermark};
 use super::writer::{LogWriter, SyncObserver, log_position};
-use crate::types::MemberId;
 
 /// The newest chunk is held in memory completely, so chunks are small. Smaller ones would sync the directory too often.
 const DEFAULT_CHUNK_BYTES: usize = 4 * 1024 * 1024;
@@ -31,8 +30,6 @@ pub struct LogOptions {
     /// The size at which a new chunk begins. Purging frees whole chunks.
     pub chunk_bytes: usize,
     pub observe_sync: SyncObserver,
-    /// The id of the member that owns this log. Its own leadership does not survive a restart.
-    pub own_id: Option<MemberId>,
 }
 
 impl LogOptions {
@@ -42,7 +39,6 @@ impl LogOptions {
             watermark: watermark.into(),
             chunk_bytes: DEFAULT_CHUNK_BYTES,
             observe_sync: Arc::new(|_| {}),
-            own_id: None,
         }
     }
 }
@@ -93,7 +89,7 @@ fn raft_log_config(chunks: &Path, chunk_bytes: usize) -> io::Result<raft_log::Co
     let mut config = raft_log::Config::new(chunks);
     config.wal.chunk_max_size = Some(chunk_bytes);
     config.wal.read_buffer_size = Some(READ_BUFFER_BYTES);
-    // openraft waits for each append, so a delay to batch several would only be slower.
+    // The writer lets appends share a sync, so a delay to batch several would only be slower.
     config.wal.flush_batch_wait = Some(Duration::ZERO);
     config.log_cache_capacity = Some(CACHE_BYTES);
     config.log_cache_max_items = Some(CACHE_ENTRIES);

@@ -8,13 +8,13 @@
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
 use prost::Message;
 use raft_log::codeq::{Decode, Encode};
 
 use super::flush::FlushGroup;
 use crate::proto;
-use crate::types::{EncodedCommands, Entry, LogId, Membership, TypeConfig, Vote};
+use crate::types::{EncodedCommands, Entry, LogId, Membership, Payload, Vote, new_log_id};
 
 /// The largest payload of an entry. Far above the limits of the store.
 pub const MAX_ENTRY_BYTES: usize = 4 * 1024 * 1024;
@@ -61,7 +61,7 @@ impl Encode for StoredLogId {
 impl Decode for StoredLogId {
     fn decode<R: Read>(from: R) -> io::Result<Self> {
         let [term, leader, index] = read_tagged_u64s(from, LOG_ID_TAG, "log id")?;
-        Ok(Self(LogId::new(CommittedLeaderId::new(term, leader), index)))
+        Ok(Self(new_log_id(term, leader, index)))
     }
 }
 
@@ -147,7 +147,7 @@ impl StoredPayload {
             PayloadKind::Commands => EntryPayload::Normal(EncodedCommands(self.body)),
             PayloadKind::Membership => EntryPayload::Membership(decode_membership(&self.body)?),
         };
-        Ok(openraft::Entry::<TypeConfig> { log_id: id.0, payload })
+        Ok(Entry { log_id: id.0, payload })
     }
 
     fn header(kind: u8, length: u32) -> [u8; 9] {
@@ -160,8 +160,8 @@ impl StoredPayload {
     }
 }
 
-impl From<&EntryPayload<TypeConfig>> for StoredPayload {
-    fn from(payload: &EntryPayload<TypeConfig>) -> Self {
+impl From<&Payload> for StoredPayload {
+    fn from(payload: &Payload) -> Self {
         match payload {
             EntryPayload::Blank => Self {
                 kind: PayloadKind::Blank,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     fn log_id() -> StoredLogId {
-        StoredLogId(LogId::new(CommittedLeaderId::new(0x0102, 3), 0x0405))
+        StoredLogId(new_log_id(0x0102, 3, 0x0405))
     }
 
     fn commands(bytes: &'static [u8]) -> StoredPayload {

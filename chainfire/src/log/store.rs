@@ -5,8 +5,8 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 
@@ -14,9 +14,9 @@ use super::error::{LogFailure, LogFailureKind, OpenError};
 use super::flush::SyncWaiter;
 use super::open::{self, LogOptions};
 use super::payload::{MAX_ENTRY_BYTES, StoredLogId, StoredPayload, StoredVote};
-use super::sync_gate::{PendingSync, SyncGate};
+use super::sync_gate::SyncGate;
 use super::writer::{LogWriter, MAX_APPEND_BYTES};
-use crate::types::{Entry, LogId, MemberId, StorageError, TypeConfig, Vote};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The maximum size of one message to a follower, unless a single entry is larger.
 const MAX_REPLICATION_BYTES: usize = 1024 * 1024;
@@ -30,7 +30,6 @@ pub struct LogStore {
 /// Closes the log when the last clone is dropped, on the thread that drops it, never on the log's own thread.
 struct LogHandle {
     writer: Arc<LogWriter>,
-    own_id: Option<MemberId>,
     known_committed: Mutex<Option<LogId>>,
     gate: SyncGate,
 }
@@ -52,12 +51,10 @@ impl Debug for LogStore {
 impl LogStore {
     /// Opens the log, or creates a new one. Blocks while it reads.
     pub fn open(options: LogOptions) -> Result<Self, OpenError> {
-        let own_id = options.own_id;
         let writer = Arc::new(open::open(options)?);
         Ok(Self {
             handle: Arc::new(LogHandle {
                 writer,
-                own_id,
                 known_committed: Mutex::new(None),
                 gate: SyncGate::default(),
             }),
@@ -99,10 +96,6 @@ impl LogStore {
         &self.handle.writer
     }
 
-    fn vote(&self) -> io::Result<Option<Vote>> {
-        self.writer().with_log(|log| log.log_state().vote().map(|vote| vote.0))
-    }
-
     /// The positions of the last purged, the last, and the last committed entry.
     fn boundary_log_ids(&self) -> io::Result<[Option<LogId>; 3]> {
         self.writer().with_log(|log| {
@@ -138,66 +131,21 @@ impl LogStore {
         Ok(prepared)
     }
 
-    fn append_prepared(
-        &self,
-        entries: Vec<(StoredLogId, StoredPayload)>,
-        callback: LogFlushed<TypeConfig>,
-    ) -> io::Result<()> {
-        let writer = self.writer();
-        #[cfg(feature = "faults")]
-        if writer.faults().acks_before_sync() {
-            return super::faults::append_without_sync(writer, entries, callback);
-        }
-        let Some(pending) = self.try_early_ack(&entries)? else {
-            return writer.submit_write(Some(SyncWaiter::Append(callback)), |log| log.append(entries).map(drop));
-        };
-        writer.submit_write(Some(SyncWaiter::EarlyAck(pending)), |log| log.append(entries).map(drop))?;
-        callback.log_io_completed(Ok(()));
-        Ok(())
-    }
-
-    /// Marks entries for early acknowledgement. This is allowed only for a leader's own entries of its current term.
-    fn try_early_ack(&self, entries: &[(StoredLogId, StoredPayload)]) -> io::Result<Option<PendingSync>> {
-        let ([first, ..], Some(own)) = (entries, self.handle.own_id) else {
+    /// The id that this log has at the index of `kept`.
+    fn stored_id(&self, kept: Option<LogId>) -> io::Result<Option<LogId>> {
+        let Some(LogId { index, .. }) = kept else {
             return Ok(None);
         };
-        let leads = |vote: Vote| vote.committed && vote.leader_id.node_id == own;
-        let Some(vote) = self.vote()?.filter(|vote| leads(*vote)) else {
-            return Ok(None);
-        };
-        let is_own = |id: LogId| id.leader_id.term == vote.leader_id.term && id.leader_id.node_id == own;
-        if !entries.iter().all(|(id, _)| is_own(id.0)) {
-            return Ok(None);
+        let [purged, ..] = self.boundary_log_ids()?;
+        if purged.is_some_and(|purged| purged.index == index) {
+            return Ok(purged);
         }
-        let bytes = entries.iter().map(|(_, payload)| payload.body_bytes()).sum::<usize>();
-        let last = entries[entries.len() - 1].0.0.index;
-        Ok(self
-            .handle
-            .gate
-            .track_unsynced(first.0.0.index, last, bytes + entries.len()))
-    }
-
-    async fn truncate_from(&self, index: u64) -> io::Result<()> {
-        let [purged, last, _] = self.boundary_log_ids()?;
-        if last.is_none_or(|last| last.index < index) {
-            return Ok(());
+        match self.writer().read_entries(index, index + 1, 0)?.first() {
+            Some(entry) => Ok(Some(entry.log_id)),
+            None => Err(io::Error::other(format!(
+                "cannot truncate the log after entry {index}: entry not found"
+            ))),
         }
-        let kept = match index.checked_sub(1) {
-            None => None,
-            Some(kept) if purged.is_some_and(|purged| purged.index == kept) => purged,
-            Some(kept) => match self.writer().read_entries(kept, index, 0)?.first() {
-                Some(entry) => Some(entry.log_id),
-                None => {
-                    return Err(io::Error::other(format!(
-                        "cannot truncate the log after entry {kept}: entry not found"
-                    )));
-                }
-            },
-        };
-        // A flush in progress would raise the watermark again, so it must end first.
-        self.writer().submit_and_sync(|_| Ok(())).await?;
-        self.writer().lower_watermark(kept)?;
-        self.writer().submit_and_sync(|log| log.truncate(index).map(drop)).await
     }
 
     fn record_committed(&self, committed: LogId) -> io::Result<()> {
@@ -216,15 +164,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let (mut from, to) = half_open_bounds(&range);
         let mut entries = Vec::new();
         // Read in parts, so that a long range does not block appends.
         loop {
-            let batch = self
-                .writer()
-                .read_entries(from, to, MAX_REPLICATION_BYTES)
-                .map_err(|error| StorageIOError::read_logs(&error))?;
+            let batch = self.writer().read_entries(from, to, MAX_REPLICATION_BYTES)?;
             match batch.last() {
                 Some(last) => from = last.log_id.index + 1,
                 None => return Ok(entries),
@@ -233,12 +178,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         }
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        let entries = self
-            .writer()
-            .read_entries(start, end, MAX_REPLICATION_BYTES)
-            .map_err(|error| StorageIOError::read_logs(&error))?;
-        Ok(entries)
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.writer().read_entries(start, end, MAX_REPLICATION_BYTES)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.writer().with_log(|log| log.log_state().vote().map(|vote| vote.0))
     }
 }
 
@@ -259,10 +204,8 @@ fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let [last_purged_log_id, last_log_id, _] = self
-            .boundary_log_ids()
-            .map_err(|error| StorageIOError::read_logs(&error))?;
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let [last_purged_log_id, last_log_id, _] = self.boundary_log_ids()?;
         Ok(LogState {
             last_purged_log_id,
             last_log_id,
@@ -273,65 +216,56 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = StoredVote(*vote);
-        self.writer()
-            .submit_and_sync(|log| log.save_vote(vote).map(drop))
-            .await
-            .map_err(|error| StorageIOError::write_vote(&error))?;
-        Ok(())
+        self.writer().submit_and_sync(|log| log.save_vote(vote).map(drop)).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = self.vote().map_err(|error| StorageIOError::read_vote(&error))?;
-        // Otherwise openraft would resume leading immediately with its last known commit index, and reads would miss
-        // writes that were acknowledged before the crash. A member that led must be elected again.
-        let own = self.handle.own_id;
-        Ok(vote.map(|vote| match own {
-            Some(id) if vote.leader_id.node_id == id => Vote::new(vote.leader_id.term, id),
-            _ => vote,
-        }))
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        committed.map_or(Ok(()), |committed| self.record_committed(committed))
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        if let Some(committed) = committed {
-            self.record_committed(committed)
-                .map_err(|error| StorageIOError::write_logs(&error))?;
-        }
-        Ok(())
-    }
-
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let [_, last, committed] = self
-            .boundary_log_ids()
-            .map_err(|error| StorageIOError::read_logs(&error))?;
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        let [_, last, committed] = self.boundary_log_ids()?;
         let known = (*self.handle.known_committed.lock()).filter(|known| Some(*known) <= last);
         Ok(committed.max(known))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.prepare_entries(entries.into_iter())
-            .and_then(|entries| self.append_prepared(entries, callback))
-            .map_err(|error| StorageIOError::write_logs(&error))?;
-        Ok(())
+        let (writer, entries) = (self.writer(), self.prepare_entries(entries.into_iter())?);
+        #[cfg(feature = "faults")]
+        if writer.faults().acks_before_sync() {
+            return super::faults::append_without_sync(writer, entries, callback);
+        }
+        let mut pending = None;
+        if let Some(((first, _), (last, _))) = entries.first().zip(entries.last()) {
+            // Each entry counts, also an empty one.
+            let bytes = entries.iter().map(|(_, payload)| payload.body_bytes() + 1).sum();
+            let tracked = self.handle.gate.track_unsynced(first.0.index, last.0.index, bytes);
+            pending = Some(tracked.await?);
+        }
+        let waiter = SyncWaiter::Append(callback, pending);
+        writer.submit_write(Some(waiter), |log| log.append(entries).map(drop))
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.truncate_from(log_id.index)
-            .await
-            .map_err(|error| StorageIOError::write_logs(&error))?;
-        Ok(())
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> io::Result<()> {
+        let [_, last, _] = self.boundary_log_ids()?;
+        let index = kept.map_or(0, |kept| kept.index + 1);
+        if last.is_none_or(|last| last.index < index) {
+            return Ok(());
+        }
+        // A flush in progress would raise the watermark again, so it must end first.
+        self.writer().submit_and_sync(|_| Ok(())).await?;
+        self.writer().lower_watermark(self.stored_id(kept)?)?;
+        self.writer().submit_and_sync(|log| log.truncate(index).map(drop)).await
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.writer()
-            .submit_and_sync(|log| log.purge(StoredLogId(log_id)).map(drop))
-            .await
-            .map_err(|error| StorageIOError::write_logs(&error))?;
-        Ok(())
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        let log_id = StoredLogId(log_id);
+        self.writer().submit_and_sync(|log| log.purge(log_id).map(drop)).await
     }
 }

@@ -1,16 +1,9 @@
-//! Lets a leader replicate entries while its own disk is still writing them.
+//! Keeps the applied state from getting ahead of this member's disk.
 //!
-//! openraft waits for the leader's own log before it sends an entry to other members, so that a write pays for two
-//! syncs in sequence. Here the log of a leader acknowledges its own appends immediately, and everything that could
-//! expose an unsynced entry waits instead: no entry is applied, and no follower learns that it is committed, before it
-//! is synced here too. A write still needs this disk and a quorum, but they work in parallel.
-//!
-//! Why an early acknowledgement is safe:
-//! - Entries that a crash removes from the unsynced end were neither applied nor reported to anyone. The log writes in
-//!   order, so a stored commit index never survives the entry that it names.
-//! - A member that stops leading first saves a vote, which waits for the sync of everything before it. So a member that
-//!   follows, votes or stands has no unsynced entries, and only entries that this leader appends in its own term are
-//!   ever acknowledged early.
+//! openraft does not wait for an append to be synced. It replicates the entries meanwhile, and applies them as soon as a
+//! quorum has them, which need not include this member. Here they are applied only after this disk has them, too. So
+//! the applied position is one that this member can promise to have (see [`crate::raft::rollback`]), and a crash leaves
+//! no state or snapshot beyond the end of the log.
 //!
 //! What must never happen: the unsynced end grows without bound. The sync thread and the appending tasks share a queue,
 //! and if it were full, each would wait for the other.
@@ -20,7 +13,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The maximum amount of unsynced data before a leader's append waits for the disk like any other append.
+/// The maximum amount of unsynced data before an append waits for the disk.
 const MAX_UNSYNCED_BYTES: usize = 8 * 1024 * 1024;
 
 /// The end of the log that may already be replicated but is not yet synced.
@@ -75,27 +68,24 @@ impl SyncGate {
         !self.unsynced.borrow().contains_index(index)
     }
 
-    /// Records entries that are about to be acknowledged early. `None` if too much is already unsynced.
-    pub(crate) fn track_unsynced(&self, first: u64, last: u64, bytes: usize) -> Option<PendingSync> {
-        let is_tracked = self.unsynced.send_if_modified(|unsynced| {
-            if unsynced.has_failed || unsynced.bytes + bytes > MAX_UNSYNCED_BYTES {
-                return false;
-            }
+    /// Records entries that are about to be appended. Waits while too much is unsynced. Appends must not overlap.
+    pub(crate) async fn track_unsynced(&self, first: u64, last: u64, bytes: usize) -> io::Result<PendingSync> {
+        let has_room = |it: &UnsyncedTail| it.has_failed || it.bytes == 0 || it.bytes + bytes <= MAX_UNSYNCED_BYTES;
+        let mut receiver = self.unsynced.subscribe();
+        if receiver.wait_for(has_room).await.map_err(io::Error::other)?.has_failed {
+            return Err(io::Error::other("an earlier entry was not synced"));
+        }
+        self.unsynced.send_modify(|unsynced| {
             unsynced.first.get_or_insert(first);
             unsynced.last = last;
             unsynced.bytes += bytes;
-            true
         });
-        is_tracked.then(|| PendingSync {
-            gate: self.clone(),
-            last,
-            bytes,
-        })
+        let gate = self.clone();
+        Ok(PendingSync { gate, last, bytes })
     }
 }
 
-/// The pending sync of entries that were acknowledged early. If this is dropped before the sync is confirmed, the sync
-/// counts as failed.
+/// The pending sync of an append. If this is dropped before the sync is confirmed, the sync counts as failed.
 #[derive(Debug)]
 pub struct PendingSync {
     gate: SyncGate,
@@ -133,11 +123,18 @@ mod tests {
         gate.wait_until_synced(index).now_or_never().is_none()
     }
 
+    /// `None`: it has to wait.
+    fn track(gate: &SyncGate, first: u64, last: u64, bytes: usize) -> Option<PendingSync> {
+        gate.track_unsynced(first, last, bytes)
+            .now_or_never()
+            .map(Result::unwrap)
+    }
+
     #[test]
-    fn what_was_never_handed_on_is_synced() {
+    fn what_was_never_appended_is_synced() {
         let gate = SyncGate::default();
         assert!(!is_waiting(&gate, 7));
-        let _debt = gate.track_unsynced(5, 6, 10).unwrap();
+        let _debt = track(&gate, 5, 6, 10).unwrap();
         assert!(!is_waiting(&gate, 4));
         assert!(is_waiting(&gate, 5));
         assert!(is_waiting(&gate, 6));
@@ -146,8 +143,8 @@ mod tests {
     #[test]
     fn syncs_open_the_gate_in_order() {
         let gate = SyncGate::default();
-        let first = gate.track_unsynced(5, 6, 10).unwrap();
-        let second = gate.track_unsynced(7, 9, 10).unwrap();
+        let first = track(&gate, 5, 6, 10).unwrap();
+        let second = track(&gate, 7, 9, 10).unwrap();
         first.confirm();
         assert!(!is_waiting(&gate, 6));
         assert!(is_waiting(&gate, 7));
@@ -157,24 +154,24 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_is_told_to_those_who_wait_and_nothing_is_handed_on_after_it() {
+    fn a_failed_sync_is_told_to_those_who_wait_and_nothing_is_appended_after_it() {
         let gate = SyncGate::default();
-        let first = gate.track_unsynced(5, 6, 10).unwrap();
-        let second = gate.track_unsynced(7, 9, 10).unwrap();
+        let first = track(&gate, 5, 6, 10).unwrap();
+        let second = track(&gate, 7, 9, 10).unwrap();
         first.confirm();
         drop(second);
         assert!(gate.wait_until_synced(6).now_or_never().unwrap().is_ok());
         let error = gate.wait_until_synced(8).now_or_never().unwrap().unwrap_err();
         assert!(error.to_string().contains("entry 8"), "{error}");
-        assert!(gate.track_unsynced(10, 10, 1).is_none());
+        assert!(gate.track_unsynced(10, 10, 1).now_or_never().unwrap().is_err());
     }
 
     #[test]
     fn the_unsynced_end_is_bounded() {
         let gate = SyncGate::default();
-        let debt = gate.track_unsynced(1, 1, MAX_UNSYNCED_BYTES).unwrap();
-        assert!(gate.track_unsynced(2, 2, 1).is_none());
+        let debt = track(&gate, 1, 1, MAX_UNSYNCED_BYTES + 1).unwrap();
+        assert!(track(&gate, 2, 2, 1).is_none());
         debt.confirm();
-        assert!(gate.track_unsynced(2, 2, 1).is_some());
+        assert!(track(&gate, 2, 2, 1).is_some());
     }
 }

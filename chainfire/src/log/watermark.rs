@@ -19,11 +19,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use openraft::CommittedLeaderId;
-
 use super::directory::sync_parent;
 use super::error::RollbackEvidence;
-use crate::types::{LogId, Vote};
+use crate::types::{LogId, Vote, new_log_id};
 
 const MAGIC: [u8; 4] = *b"CFW1";
 /// The slots are in different disk blocks.
@@ -219,7 +217,7 @@ impl WatermarkSlot {
         bytes.extend(self.sequence.to_be_bytes());
         bytes.extend(self.epoch.to_be_bytes());
         for id in [self.mark.last, self.mark.purged] {
-            let LogId { leader_id, index } = id.unwrap_or_default();
+            let LogId { leader_id, index } = id.unwrap_or(new_log_id(0, 0, 0));
             bytes.push(u8::from(id.is_some()));
             bytes.extend(
                 [leader_id.term, leader_id.node_id, index]
@@ -227,7 +225,7 @@ impl WatermarkSlot {
                     .as_flattened(),
             );
         }
-        let Vote { leader_id, committed } = self.mark.vote.unwrap_or_default();
+        let Vote { leader_id, committed } = self.mark.vote.unwrap_or(Vote::new(0, 0));
         bytes.push(u8::from(self.mark.vote.is_some()));
         bytes.extend([leader_id.term, leader_id.node_id].map(u64::to_be_bytes).as_flattened());
         bytes.push(u8::from(committed));
@@ -249,9 +247,7 @@ impl WatermarkSlot {
         let purged = take_log_id(&mut rest)?;
         let has_vote = take_bool(&mut rest)?;
         let mut vote = Vote::new(take_u64(&mut rest)?, take_u64(&mut rest)?);
-        if take_bool(&mut rest)? {
-            vote.commit();
-        }
+        vote.committed = take_bool(&mut rest)?;
         let vote = has_vote.then_some(vote);
         Some(Self {
             sequence,
@@ -280,7 +276,7 @@ fn take_bool(from: &mut &[u8]) -> Option<bool> {
 fn take_log_id(from: &mut &[u8]) -> Option<Option<LogId>> {
     let is_some = take_bool(from)?;
     let (term, leader, index) = (take_u64(from)?, take_u64(from)?, take_u64(from)?);
-    let id = LogId::new(CommittedLeaderId::new(term, leader), index);
+    let id = new_log_id(term, leader, index);
     Some(is_some.then_some(id))
 }
 
@@ -289,7 +285,7 @@ mod tests {
     use super::*;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(term, 1), index)
+        new_log_id(term, 1, index)
     }
 
     fn mark(term: u64, index: u64) -> DurablePosition {

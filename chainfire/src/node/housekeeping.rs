@@ -12,7 +12,7 @@ use crate::disk::{self, DiskMonitor};
 use crate::log::LogStore;
 use crate::metrics::{Metrics, gauge_value};
 use crate::state::AppliedState;
-use crate::types::{MemberId, Raft};
+use crate::types::{MemberId, Raft, WatchReceiver};
 
 /// Takes a snapshot when the log is larger than this and larger than the last snapshot, so that the cost of snapshots
 /// stays proportional to the amount written.
@@ -56,7 +56,7 @@ impl Housekeeper {
     }
 
     fn record_leader(&self, last: &mut Option<MemberId>) {
-        let leader = self.raft.metrics().borrow().current_leader;
+        let leader = self.raft.metrics().borrow_watched().current_leader;
         if leader.is_some() && leader != *last {
             tracing::info!(leader, "leader changed");
             self.metrics.raft.leader_changes.inc();
@@ -68,7 +68,7 @@ impl Housekeeper {
         let raft = &self.metrics.raft;
         {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             raft.is_leader.set(i64::from(metrics.state == ServerState::Leader));
             raft.term.set(gauge_value(metrics.current_term));
             raft.last_log_index
@@ -89,7 +89,7 @@ impl Housekeeper {
     /// A member that lost its store asks these members for a new id.
     fn save_peers(&self, known: &mut KnownPeers) {
         let metrics = self.raft.metrics();
-        let membership = metrics.borrow().membership_config.membership().clone();
+        let membership = metrics.borrow_watched().membership_config.membership().clone();
         let addresses: Vec<String> = membership
             .nodes()
             .filter(|(id, _)| **id != self.own_id)
@@ -108,7 +108,7 @@ impl Housekeeper {
     async fn snapshot_when_due(&self, log_bytes: u64, requested_index: &mut u64) {
         let (last, snapshot) = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             (
                 metrics.last_applied.map_or(0, |id| id.index),
                 metrics.snapshot.map_or(0, |id| id.index),

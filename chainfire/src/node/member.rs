@@ -25,7 +25,7 @@ use crate::raft::reads::{ReadBarrier, ReadIndexWorker};
 use crate::raft::rollback::RollbackDetector;
 use crate::raft::timing::RaftTiming;
 use crate::state::{self, AppliedState, OpenReport, SnapshotStore, StateMachine, StateOptions};
-use crate::types::{MemberId, Membership, Peer, Raft};
+use crate::types::{MemberId, Membership, Raft, RaftStatus, WatchReceiver};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -78,7 +78,7 @@ impl Member {
         metrics: &Arc<Metrics>,
         disk: Arc<DiskMonitor>,
     ) -> Result<Self, StartError> {
-        let (log, opened) = open_storage(directory, &identity, options, metrics, &disk).await?;
+        let (log, opened) = open_storage(directory, options, metrics, &disk).await?;
         let repair_reason = match opened.report {
             OpenReport::Intact => None,
             OpenReport::Rebuilt { reason } => Some(reason),
@@ -93,7 +93,6 @@ impl Member {
         let (state, snapshots) = (opened.state, opened.machine.snapshots());
         let network = PeerNetworkFactory {
             peers: Arc::clone(&peers),
-            gate: log.sync_gate(),
             contact: Arc::clone(&leader_contact),
             state: state.clone(),
         };
@@ -223,17 +222,22 @@ impl Member {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow().state == ServerState::Leader
+        self.raft.metrics().borrow_watched().state == ServerState::Leader
     }
 
     pub fn membership(&self) -> Membership {
-        self.raft.metrics().borrow().membership_config.membership().clone()
+        self.raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .clone()
     }
 
     /// The leader's id and address, if one is known.
     pub fn leader(&self) -> Option<(MemberId, String)> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let id = metrics.current_leader?;
         let peer = metrics.membership_config.membership().get_node(&id)?;
         Some((id, peer.address.clone()))
@@ -248,7 +252,6 @@ impl Member {
     }
 
     async fn wait_for_failure(&self) -> MemberFailure {
-        // The server metrics change rarely; the full metrics change with every entry.
         let mut metrics_rx = self.raft.server_metrics();
         loop {
             if let Some(reason) = self.state.damage_reason() {
@@ -276,7 +279,7 @@ impl Member {
 
     fn fatal_error(&self) -> Option<String> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics.running_state.as_ref().err().map(ToString::to_string)
     }
 
@@ -310,9 +313,9 @@ impl Member {
     /// Takes a snapshot of the currently applied state and returns its index.
     pub async fn take_snapshot(&self) -> Result<u64, KvError> {
         let target_index = self.state.last_entry_boundary().applied.map_or(0, |id| id.index);
-        let mut metrics_rx = self.raft.metrics();
-        let taken = |metrics: &openraft::RaftMetrics<MemberId, Peer>| metrics.snapshot.map_or(0, |id| id.index);
-        if taken(&metrics_rx.borrow()) < target_index {
+        let metrics_rx = self.raft.metrics();
+        let taken = |metrics: &RaftStatus| metrics.snapshot.map_or(0, |id| id.index);
+        if taken(&metrics_rx.borrow_watched()) < target_index {
             self.raft
                 .trigger()
                 .snapshot()
@@ -321,10 +324,10 @@ impl Member {
                     reason: fatal.to_string(),
                 })?;
         }
-        let waiting = metrics_rx.wait_for(|metrics| taken(metrics) >= target_index);
+        let waiting = crate::raft::wait_for_status(&self.raft, |metrics| taken(metrics) >= target_index);
         match tokio::time::timeout(SNAPSHOT_TIMEOUT, waiting).await {
-            Ok(Ok(metrics)) => Ok(taken(&metrics)),
-            Ok(Err(_)) => Err(KvError::Unavailable {
+            Ok(true) => Ok(taken(&metrics_rx.borrow_watched())),
+            Ok(false) => Err(KvError::Unavailable {
                 reason: "shutting down".to_owned(),
             }),
             Err(_) => Err(KvError::Timeout {
@@ -366,7 +369,6 @@ async fn start_raft(
 
 async fn open_storage(
     directory: &DataDirectory,
-    identity: &MemberIdentity,
     options: &NodeOptions,
     metrics: &Arc<Metrics>,
     disk: &Arc<DiskMonitor>,
@@ -378,7 +380,6 @@ async fn open_storage(
         observe(took);
         disk.record_sync(took);
     });
-    log_options.own_id = Some(identity.member_id);
     let mut log = tokio::task::spawn_blocking(move || LogStore::open(log_options))
         .await
         .map_err(StartError::from_panic)??;

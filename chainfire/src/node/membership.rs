@@ -4,15 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use openraft::ChangeMembers;
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, ReadPolicy};
 use tokio::time::Instant;
 
 use super::member::Member;
 use crate::kv::KvError;
 use crate::proto;
 use crate::state::CommandResult;
-use crate::types::{MemberId, Membership, Peer};
+use crate::types::{MemberId, Membership, Peer, TypeConfig, WatchReceiver};
 
 /// A learner may be promoted if it lacks at most this many entries.
 const MAX_PROMOTION_LAG: u64 = 200;
@@ -164,8 +164,9 @@ pub async fn change_address(member: &Member, request: &proto::MemberMoveRequest)
     let before = membership.get_node(&id).ok_or(MembershipError::Unknown { id })?;
     if before.address == address {
         // An entry that is not committed is lost with its leader, and a deposed leader does not know the later ones.
-        let entry = *member.raft().metrics().borrow().membership_config.log_id();
-        let confirmed = tokio::time::timeout(member.timing().call_timeout, member.raft().get_read_log_id()).await;
+        let entry = *member.raft().metrics().borrow_watched().membership_config.log_id();
+        let confirming = member.raft().get_read_log_id(ReadPolicy::ReadIndex);
+        let confirmed = tokio::time::timeout(member.timing().call_timeout, confirming).await;
         let is_committed = matches!(confirmed, Ok(Ok((_, applied))) if applied >= entry);
         return is_committed.then_some(()).ok_or(MembershipError::InProgress);
     }
@@ -243,13 +244,13 @@ fn check_is_member(membership: &Membership, id: MemberId) -> Result<(), Membersh
 /// The last index that a member is known to have in its log.
 pub fn match_index(member: &Member, id: MemberId) -> u64 {
     let metrics = member.raft().metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     let progress = metrics.replication.as_ref().and_then(|all| all.get(&id).copied());
     progress.flatten().map_or(0, |log_id| log_id.index)
 }
 
 fn check_caught_up(member: &Member, id: MemberId) -> Result<(), MembershipError> {
-    let last = member.raft().metrics().borrow().last_log_index.unwrap_or(0);
+    let last = member.raft().metrics().borrow_watched().last_log_index.unwrap_or(0);
     let behind = last.saturating_sub(match_index(member, id));
     if behind > MAX_PROMOTION_LAG {
         return Err(MembershipError::Behind { id, behind });
@@ -302,16 +303,21 @@ async fn change_members(
 }
 
 async fn await_change<T>(
-    change: impl Future<Output = Result<T, RaftError<MemberId, ClientWriteError<MemberId, Peer>>>>,
+    change: impl Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
 ) -> Result<(), MembershipError> {
     match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))))) => {
-            Err(MembershipError::InProgress)
-        }
+        Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+        )))) => Err(MembershipError::InProgress),
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(MembershipError::Kv(KvError::NoLeader {
                 reason: "this member is no longer the leader".to_owned(),
+            }))
+        }
+        Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
+            Err(MembershipError::Kv(KvError::OutcomeUnknown {
+                reason: "this member lost leadership during the membership change".to_owned(),
             }))
         }
         Ok(Err(error)) => Err(MembershipError::Kv(KvError::Internal {

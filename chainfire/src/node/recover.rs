@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
+use openraft::storage::{RaftLogReader, RaftLogStorage};
 use rustls::ClientConfig;
 
 use super::directory::{DataDirectory, DirectoryError};
@@ -322,7 +322,9 @@ async fn replay_log(directory: &DataDirectory, limits: KvLimits) -> Result<(LogS
             return Err(failed(&format!("entry {next} is missing")));
         };
         next = last.log_id.index + 1;
-        machine.apply(entries).await.map_err(|error| failed(&error))?;
+        for entry in entries {
+            machine.apply_entry(entry).await.map_err(|error| failed(&error))?;
+        }
     }
     Ok((log, state))
 }

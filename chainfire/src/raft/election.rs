@@ -1,5 +1,5 @@
-//! Decides which member starts an election, and when. openraft 0.9 has no pre-vote and picks its election timeout once
-//! per process, so its own elections are disabled and this module replaces them.
+//! Decides which member starts an election, and when. The elections of openraft know neither the health of a member
+//! nor the speed of its disk, so they are disabled and this module replaces them.
 //!
 //! ```text
 //!              heard from a leader
@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use openraft::storage::RaftLogStorage;
-use openraft::{LogState, ServerState};
+use openraft::{Instant as _, LogState, ServerState};
 use rand::RngExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -32,11 +32,12 @@ use tonic::Status;
 use super::contact::LeaderContact;
 use super::network::PeerPool;
 use super::timing::{RaftTiming, TERM_SYNC_TIMEOUT};
+use super::wait_for_status;
 use crate::disk::DiskMonitor;
 use crate::log::LogStore;
 use crate::metrics::RaftMetrics;
 use crate::proto;
-use crate::types::{LogId, MemberId, Membership, Raft};
+use crate::types::{LogId, MemberId, Membership, Raft, RaftStatus, WatchReceiver};
 
 /// How often a leader checks its quorum, and other members check whether to campaign.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -139,13 +140,13 @@ impl ElectionDriver {
 
     fn election_state(&self) -> ElectionState {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         ElectionState {
             state: metrics.state,
             membership: metrics.membership_config.membership().clone(),
             term: metrics.current_term,
             has_leader: metrics.current_leader.is_some(),
-            since_quorum_ack: metrics.millis_since_quorum_ack.map(Duration::from_millis),
+            since_quorum_ack: quorum_silence(&metrics),
         }
     }
 
@@ -154,18 +155,17 @@ impl ElectionDriver {
         self.metrics.elections.inc();
         let _campaign = self.contact.begin_campaign();
         let began = Instant::now();
-        if let Err(fatal) = self.raft.trigger().elect().await {
+        if let Err(fatal) = self.raft.trigger().elect(false).await {
             tracing::error!(%fatal, "failed to start an election");
         }
-        let mut metrics_rx = self.raft.metrics();
-        // Until the new term is on this member's disk, the metrics still report the lost leader.
-        let term_saved = metrics_rx.wait_for(|metrics| metrics.current_term > state.term);
-        let term_saved = matches!(tokio::time::timeout(TERM_SYNC_TIMEOUT, term_saved).await, Ok(Ok(_)));
+        // This vote is the one on the disk.
+        let term_saved = wait_for_status(&self.raft, |status| status.vote.leader_id.term > state.term);
+        let term_saved = tokio::time::timeout(TERM_SYNC_TIMEOUT, term_saved).await == Ok(true);
         // The others must also sync their votes, and then this member must sync that it has won.
         let syncs = began.elapsed() * 2;
         let timeout = RaftTiming::election_backoff(self.timing.vote_timeout, failures) + syncs;
-        let decided = metrics_rx.wait_for(|metrics| metrics.current_leader.is_some());
-        term_saved && matches!(tokio::time::timeout(timeout, decided).await, Ok(Ok(_)))
+        let decided = wait_for_status(&self.raft, |status| status.current_leader.is_some());
+        term_saved && tokio::time::timeout(timeout, decided).await == Ok(true)
     }
 
     /// Steps down if no quorum responds, or if the disk is full or slow or the controller is stalled while another
@@ -197,8 +197,7 @@ impl ElectionDriver {
         self.raft.runtime_config().heartbeat(false);
         let silent = self.contact.begin_step_down();
         // Give the others time to elect a leader, then try to reach them again.
-        let mut metrics_rx = self.raft.metrics();
-        let deposed = metrics_rx.wait_for(|metrics| metrics.state != ServerState::Leader);
+        let deposed = wait_for_status(&self.raft, |metrics| metrics.state != ServerState::Leader);
         let _ = tokio::time::timeout(self.timing.lease * 3, deposed).await;
         drop(silent);
         self.raft.runtime_config().heartbeat(true);
@@ -271,6 +270,13 @@ pub fn has_quorum(membership: &Membership, ids: &[MemberId]) -> bool {
     })
 }
 
+/// How long a leader that needs other members has not heard from a quorum.
+pub fn quorum_silence(status: &RaftStatus) -> Option<Duration> {
+    let needs_others = !has_quorum(status.membership_config.membership(), &[status.id]);
+    let acked = status.last_quorum_acked.filter(|_| needs_others)?;
+    Some(acked.elapsed())
+}
+
 /// The facts that decide the response to a pre-vote request.
 #[derive(Debug)]
 pub struct PreVoteCheck {
@@ -323,6 +329,7 @@ mod tests {
                 .collect(),
             nodes,
         )
+        .unwrap()
     }
 
     #[test]
@@ -369,7 +376,7 @@ mod tests {
 
     #[test]
     fn nobody_is_voted_for_whose_log_is_behind() {
-        let at = |index| Some(LogId::new(openraft::CommittedLeaderId::new(1, 1), index));
+        let at = |index| Some(crate::types::new_log_id(1, 1, index));
         let behind = PreVoteCheck {
             my_last: at(5),
             candidate_last: at(4),

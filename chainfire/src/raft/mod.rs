@@ -23,3 +23,16 @@ pub mod rollback;
 pub mod snapshot_stream;
 pub mod terms;
 pub mod timing;
+
+use crate::types::{Raft, RaftStatus, WatchReceiver};
+
+/// Waits until the status of a member meets a condition. Returns `false` if the member stops first.
+pub async fn wait_for_status(raft: &Raft, is_met: impl Fn(&RaftStatus) -> bool) -> bool {
+    let mut status = raft.metrics();
+    while !is_met(&status.borrow_and_update()) {
+        if status.changed().await.is_err() {
+            return false;
+        }
+    }
+    true
+}

@@ -6,10 +6,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::storage::Snapshot;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::Instant;
@@ -19,11 +18,10 @@ use tonic::{Code, Status};
 use super::contact::LeaderContact;
 use super::snapshot_stream::snapshot_messages;
 use super::terms;
-use crate::log::SyncGate;
 use crate::proto::{self, raft_client::RaftClient};
 use crate::state::AppliedState;
 use crate::transport::{self, ConnectOptions};
-use crate::types::{Entry, LogId, MemberId, Peer, TypeConfig, Vote};
+use crate::types::{Entry, LogId, MemberId, Peer, Snapshot, SnapshotFile, TypeConfig, Vote};
 use crate::wire;
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
@@ -32,8 +30,6 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// busy gets no faster by a handshake. It is longer than [`CONNECT_TIMEOUT`]: calls with a shorter deadline continue an
 /// attempt to connect that an earlier call began.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(600);
-/// How long a message waits for this member's disk sync before it is sent without the commit index.
-const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Each member writes, and each write goes to each member. So that the messages do not grow with the square of the
 /// members, a learner gets one per this time and member. No commit waits for a learner.
@@ -43,7 +39,7 @@ const CATCH_UP_ENTRIES: usize = 32;
 /// Before this many entries are sent to a member that may have them, it is asked.
 const ASK_FIRST_ENTRIES: usize = 16;
 
-type AppendError = RPCError<MemberId, Peer, RaftError<MemberId>>;
+type CallError = RPCError<TypeConfig>;
 
 /// The connections to other members.
 #[derive(Debug)]
@@ -192,8 +188,6 @@ impl PeerPool {
 #[derive(Debug, Clone)]
 pub struct PeerNetworkFactory {
     pub peers: Arc<PeerPool>,
-    /// Delays commit notifications until this member has synced the entry.
-    pub gate: SyncGate,
     pub contact: Arc<LeaderContact>,
     /// Provides the log positions that other members must have.
     pub state: AppliedState,
@@ -207,7 +201,6 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetworkFactory {
             peers: Arc::clone(&self.peers),
             target,
             address: node.address.clone(),
-            gate: self.gate.clone(),
             contact: Arc::clone(&self.contact),
             state: self.state.clone(),
             continues_after: None,
@@ -221,7 +214,6 @@ pub struct PeerNetwork {
     peers: Arc<PeerPool>,
     target: MemberId,
     address: String,
-    gate: SyncGate,
     contact: Arc<LeaderContact>,
     state: AppliedState,
     /// The member is known or expected to lack the entries after this one.
@@ -231,17 +223,6 @@ pub struct PeerNetwork {
 impl PeerNetwork {
     fn required_log_id(&self) -> Option<proto::LogId> {
         self.state.recorded_sync_position(self.target).map(proto::LogId::from)
-    }
-
-    /// The commit index to send. Waits briefly for a slow disk; after that, the follower learns the index from the next
-    /// message.
-    async fn synced_commit_index(&self, committed: Option<LogId>) -> Option<LogId> {
-        let committed = committed?;
-        let waiting = self.gate.wait_until_synced(committed.index);
-        match tokio::time::timeout(COMMIT_SYNC_TIMEOUT, waiting).await {
-            Ok(Ok(())) => Some(committed),
-            Ok(Err(_)) | Err(_) => None,
-        }
     }
 
     /// How long a call takes at least, so that more entries collect for the next one.
@@ -261,15 +242,14 @@ impl PeerNetwork {
         prev: Option<LogId>,
         entries: &[Entry],
         deadline: Instant,
-    ) -> Result<AppendEntriesResponse<MemberId>, AppendError> {
-        let committed = self.synced_commit_index(rpc.leader_commit).await;
+    ) -> Result<AppendResult<TypeConfig>, CallError> {
         let request = proto::AppendRequest {
             cluster_id: self.peers.cluster_id.clone(),
             to: self.target,
             vote: Some(proto::Vote::from(rpc.vote)),
             prev: prev.map(proto::LogId::from),
             entries: entries.iter().map(proto::Entry::from).collect(),
-            committed: committed.map(proto::LogId::from),
+            committed: rpc.leader_commit.map(proto::LogId::from),
             must_have: self.required_log_id(),
         };
         let mut client = self.peers.client(&self.address).map_err(unreachable_error)?;
@@ -280,7 +260,8 @@ impl PeerNetwork {
             .map_err(rpc_error)?;
         self.check_response_term(rpc.vote, reply.vote)
             .map_err(unreachable_error)?;
-        decode_append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
+        let last = entries.last().map(|entry| entry.log_id).or(prev);
+        decode_append_reply(reply, prev, last).map_err(|status| RPCError::Network(NetworkError::new(&status)))
     }
 
     /// Rejects a response with an implausible term.
@@ -293,12 +274,14 @@ impl PeerNetwork {
     }
 }
 
-impl RaftNetwork<TypeConfig> for PeerNetwork {
+impl RaftNetworkV2<TypeConfig> for PeerNetwork {
+    type SnapshotData = SnapshotFile;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<MemberId>, AppendError> {
+    ) -> Result<AppendResult<TypeConfig>, CallError> {
         if self.contact.is_stepping_down() {
             return Err(unreachable_error(Status::unavailable("this leader is stepping down")));
         }
@@ -309,13 +292,13 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             // A new leader searches for the end of each member's log, and openraft attaches entries to every step.
             // With fifty members, sending those would keep the leader busy until it has lost its quorum.
             match self.send_append(&rpc, last, &[], deadline).await? {
-                AppendEntriesResponse::Conflict => self.continues_after = rpc.prev_log_id,
+                Err(AppendError::Conflict { .. }) => self.continues_after = rpc.prev_log_id,
                 // A member that has the last entry has all before it.
                 other => return Ok(other),
             }
         }
         let response = self.send_append(&rpc, rpc.prev_log_id, &rpc.entries, deadline).await?;
-        if last.is_some() && matches!(response, AppendEntriesResponse::Success) {
+        if last.is_some() && response.is_ok() {
             self.continues_after = last;
         }
         if Instant::now() < paced_until {
@@ -326,9 +309,9 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<MemberId>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<MemberId>, AppendError> {
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let request = proto::VoteRequest {
             cluster_id: self.peers.cluster_id.clone(),
             to: self.target,
@@ -355,22 +338,21 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<TypeConfig>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<MemberId>, StreamingError<TypeConfig, Fatal<MemberId>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let start = proto::SnapshotStart {
             cluster_id: self.peers.cluster_id.clone(),
             to: self.target,
             vote: Some(proto::Vote::from(vote)),
             last: snapshot.meta.last_log_id.map(proto::LogId::from),
             membership: Some((&snapshot.meta.last_membership).into()),
-            snapshot_id: snapshot.meta.snapshot_id.clone(),
             bytes: snapshot.snapshot.bytes,
         };
         let unreachable = |status: Status| StreamingError::Unreachable(Unreachable::new(&status));
         let mut client = self.peers.client(&self.address).map_err(unreachable)?;
-        let sending = client.install_snapshot(snapshot_messages(start, *snapshot.snapshot));
+        let sending = client.install_snapshot(snapshot_messages(start, snapshot.snapshot));
         let deadline = Instant::now() + option.hard_ttl();
         let reply = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
@@ -383,31 +365,35 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
     }
 
     /// How long to wait before the next call to an unreachable member.
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(Duration::from_millis(100)))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(Duration::from_millis(100))))
     }
 }
 
-fn decode_append_reply(reply: proto::AppendReply) -> Result<AppendEntriesResponse<MemberId>, Status> {
+/// The reply to a request with the entries after `prev`, up to `last`.
+fn decode_append_reply(
+    reply: proto::AppendReply,
+    prev: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult<TypeConfig>, Status> {
     use proto::append_reply::Outcome;
-    let matching: Option<LogId> = reply.matching.map(LogId::from);
-    match Outcome::try_from(reply.outcome) {
-        Ok(Outcome::Success) => Ok(AppendEntriesResponse::Success),
-        Ok(Outcome::Partial) => Ok(AppendEntriesResponse::PartialSuccess(matching)),
-        Ok(Outcome::Conflict) => Ok(AppendEntriesResponse::Conflict),
-        Ok(Outcome::HigherVote) => Ok(AppendEntriesResponse::HigherVote(Vote::from(
-            reply.vote.unwrap_or_default(),
-        ))),
-        Err(_) => Err(Status::internal("the member responded with an unknown outcome")),
+    match (Outcome::try_from(reply.outcome), prev) {
+        (Ok(Outcome::Success), _) => Ok(Ok(last)),
+        (Ok(Outcome::Conflict), Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+        (Ok(Outcome::Conflict), None) => Err(Status::internal(
+            "the member reported a conflict before the first entry",
+        )),
+        (Ok(Outcome::HigherVote), _) => Ok(Err(AppendError::HigherVote(reply.vote.unwrap_or_default().into()))),
+        (Err(_), _) => Err(Status::internal("the member responded with an unknown outcome")),
     }
 }
 
-fn unreachable_error(status: Status) -> AppendError {
+fn unreachable_error(status: Status) -> CallError {
     RPCError::Unreachable(Unreachable::new(&status))
 }
 
-/// openraft waits before it retries an `Unreachable` error, and retries immediately after any other failure.
-fn rpc_error(status: Status) -> AppendError {
+/// openraft waits before it retries an `Unreachable` error, and retries other failures immediately, ten times.
+fn rpc_error(status: Status) -> CallError {
     match status.code() {
         Code::DeadlineExceeded => RPCError::Network(NetworkError::new(&status)),
         _ => unreachable_error(status),

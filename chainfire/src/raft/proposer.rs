@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::error::ClientWriteError;
+use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::impls::ProgressResponder;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{mpsc, oneshot};
@@ -31,7 +32,7 @@ use crate::log::MAX_ENTRY_BYTES;
 use crate::metrics::{RaftMetrics, gauge_value};
 use crate::proto;
 use crate::state::{CommandResult, encode_commands};
-use crate::types::{EncodedCommands, MemberId, Raft};
+use crate::types::{EncodedCommands, MemberId, Raft, WatchReceiver};
 use crate::wire::{self, CallKind};
 
 /// Per queue. A second entry in progress would split commands that could share one sync and one message.
@@ -146,7 +147,7 @@ impl Proposer {
     ) {
         let mut in_flight = FuturesUnordered::new();
         loop {
-            let leading = self.raft.metrics().borrow().current_leader == Some(self.id);
+            let leading = self.raft.metrics().borrow_watched().current_leader == Some(self.id);
             let has_capacity = in_flight.len()
                 < if leading {
                     MAX_LEADER_BATCHES
@@ -236,7 +237,7 @@ impl Proposer {
                 ProposalOutcome::Final(outcome) => return outcome,
                 ProposalOutcome::NotAccepted(reason) => reason,
             };
-            if let Err(fatal) = &known.borrow().running_state {
+            if let Err(fatal) = &known.borrow_watched().running_state {
                 return Err(KvError::Unavailable {
                     reason: fatal.to_string(),
                 });
@@ -255,28 +256,32 @@ impl Proposer {
             return ProposalOutcome::Final(Err(full));
         }
         let entry = EncodedCommands(encode_commands(commands, self.sync_positions_if_due()));
-        let answered = match self.raft.client_write_ff(entry).await {
-            Ok(answered) => answered,
-            Err(fatal) => {
-                return ProposalOutcome::Final(Err(KvError::Unavailable {
-                    reason: fatal.to_string(),
-                }));
-            }
-        };
+        let (responder, answered) = ProgressResponder::complete_only();
+        if let Err(fatal) = self.raft.client_write_ff(entry, Some(responder)).await {
+            let reason = fatal.to_string();
+            return ProposalOutcome::Final(Err(KvError::Unavailable { reason }));
+        }
         ProposalOutcome::Final(match tokio::time::timeout_at(deadline, answered).await {
             Ok(Ok(Ok(response))) => Ok(response.data),
-            Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => {
-                return ProposalOutcome::NotAccepted("this member is no longer the leader".to_owned());
+            Ok(Ok(Err(ClientWriteError::ForwardToLeader(refusal)))) => {
+                let reason = match refusal.reason {
+                    ForwardReason::LeaseExpired => "the leader cannot reach a majority of the voters",
+                    _ => "this member is no longer the leader",
+                };
+                return ProposalOutcome::NotAccepted(reason.to_owned());
+            }
+            // Another member may still have the entry, and commit it.
+            Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) | Ok(Err(_)) => {
+                outcome_unknown("this member lost leadership during the write")
             }
             Ok(Ok(Err(error))) => Err(KvError::Internal {
                 reason: error.to_string(),
             }),
-            Ok(Err(_)) => outcome_unknown("this member lost leadership during the write"),
             Err(_) => outcome_unknown("timed out waiting for a quorum to confirm the write"),
         })
     }
 
-    /// How far each member has synced the log, if the next record is due; see [`super::setback`].
+    /// How far each member has synced the log, if the next record is due; see [`super::rollback`].
     fn sync_positions_if_due(&self) -> Vec<proto::Progress> {
         let mut recorded_at = self.progress_recorded_at.lock();
         if recorded_at.is_some_and(|recorded_at| recorded_at.elapsed() < SYNC_POSITION_INTERVAL) {
@@ -284,7 +289,7 @@ impl Proposer {
         }
         *recorded_at = Some(Instant::now());
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.id);
         // The log of a leader may be ahead of its disk, but its applied entries are not.
         let own = (&self.id, &metrics.last_applied);
@@ -304,12 +309,13 @@ impl Proposer {
         commands: Vec<proto::Command>,
         deadline: Instant,
     ) -> ProposalOutcome {
-        let mut known = self.raft.server_metrics();
-        let replaced = known.wait_for(|metrics| metrics.current_leader.is_some_and(|leader| leader != id));
+        let replaced = super::wait_for_status(&self.raft, |metrics| {
+            metrics.current_leader.is_some_and(|leader| leader != id)
+        });
         let outcome = tokio::select! {
             outcome = self.peers.propose(id, address, commands, deadline) => outcome,
             // Without this, a leader that hangs would block the callers until their deadline.
-            Ok(_) = replaced => {
+            true = replaced => {
                 return ProposalOutcome::Final(outcome_unknown("the leader changed during the write"));
             }
         };

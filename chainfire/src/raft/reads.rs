@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::error::{CheckIsLeaderError, RaftError};
+use openraft::ReadPolicy;
+use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,7 +16,7 @@ use super::network::PeerPool;
 use crate::kv::KvError;
 use crate::metrics::RaftMetrics;
 use crate::state::AppliedState;
-use crate::types::{MemberId, Raft};
+use crate::types::{MemberId, Raft, WatchReceiver};
 use crate::wire::{self, CallKind};
 
 /// The number of concurrent rounds.
@@ -142,7 +143,7 @@ impl ReadIndexWorker {
     async fn read_index(&self, deadline: Instant) -> Result<u64, String> {
         let leader = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             metrics.current_leader.map(|id| {
                 let peer = metrics.membership_config.membership().get_node(&id);
                 (id, peer.map(|peer| peer.address.clone()).unwrap_or_default())
@@ -167,15 +168,15 @@ impl ReadIndexWorker {
 
 /// On the leader: the index that a read must see if it arrived before this call. A quorum confirms it.
 pub async fn leader_read_index(raft: &Raft) -> Result<u64, KvError> {
-    match raft.get_read_log_id().await {
-        Ok((read, _)) => Ok(read.map_or(0, |id| id.index)),
-        Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(error))) => Err(KvError::NoLeader {
+    match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+        Ok((read, _)) => Ok(read.log_id().index),
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(error))) => Err(KvError::NoLeader {
             reason: format!(
                 "a majority of the voters is required, with only {} reachable",
                 error.got.len()
             ),
         }),
-        Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => Err(KvError::NoLeader {
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(KvError::NoLeader {
             reason: "this member is not the leader".to_owned(),
         }),
         Err(RaftError::Fatal(fatal)) => Err(KvError::Unavailable {

@@ -116,12 +116,11 @@ fn check_no_conflict(applied: Option<LogId>, sent: impl IntoIterator<Item = LogI
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::types::new_log_id;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(term, 1), index)
+        new_log_id(term, 1, index)
     }
 
     #[test]

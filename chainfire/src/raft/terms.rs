@@ -36,13 +36,12 @@ pub fn check_plausible(ours: u64, vote: &Vote, named: impl IntoIterator<Item = L
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::types::new_log_id;
 
     #[test]
     fn terms_are_believed_that_elections_can_have_led_to() {
-        let at = |term| LogId::new(CommittedLeaderId::new(term, 1), 7);
+        let at = |term| new_log_id(term, 1, 7);
         let far = 5 + MAX_TERM_JUMP;
         for (theirs, named, expected) in [
             (3, vec![], Ok(())),

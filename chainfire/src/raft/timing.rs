@@ -79,6 +79,12 @@ impl RaftTiming {
             max_in_snapshot_log_to_keep: 500,
             purge_batch_size: 64,
             enable_elect: false,
+            enable_leader_restore: Some(false),
+            // A leader must survive a follower that has less than before. `rollback` says whether that one may go on.
+            allow_log_reversion: Some(true),
+            // Appends share their syncs in the log. Merged ones could exceed its limit for a single append.
+            max_append_entries: Some(1),
+            broadcast_submitted_on_append: Some(true),
             ..openraft::Config::default()
         }
     }

@@ -14,7 +14,7 @@ use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{self, cluster_server};
 use crate::raft::snapshot_stream::chunks;
 use crate::state::FEATURE_LEVEL;
-use crate::types::{MemberId, Membership, Peer};
+use crate::types::{Membership, RaftStatus, WatchReceiver};
 use crate::wire;
 
 /// Marks a call that another member forwarded. The receiver must be the leader, or refuse the call.
@@ -98,8 +98,8 @@ fn state_name(state: ServerState) -> &'static str {
 }
 
 /// Why a running member accepts no writes, or an empty string.
-fn unwritable_reason(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) -> String {
-    let silent = metrics.millis_since_quorum_ack.map(std::time::Duration::from_millis);
+fn unwritable_reason(member: &Member, metrics: &RaftStatus) -> String {
+    let silent = crate::raft::election::quorum_silence(metrics);
     match metrics.current_leader {
         None => "no leader is known: check that a majority of voters is running and reachable".to_owned(),
         Some(id) if id == member.id() && silent.is_some_and(|silent| silent > member.timing().lease * 2) => {
@@ -114,7 +114,7 @@ fn member_status(node: &Node, member: &Member) -> proto::StatusResponse {
     let members = members_to_proto(&member.membership());
     let (leader_id, leader_address) = member.leader().unwrap_or_default();
     let metrics = member.raft().metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     proto::StatusResponse {
         cluster_id: member.cluster_id().to_owned(),
         member: Some(

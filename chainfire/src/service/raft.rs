@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use openraft::ServerState;
-use openraft::error::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
-use openraft::storage::{RaftLogStorage, Snapshot, SnapshotMeta};
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
+use openraft::storage::RaftLogStorage;
 use tokio::io::AsyncWriteExt;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -18,7 +18,7 @@ use crate::raft::proposer::result_to_proto;
 use crate::raft::reads::leader_read_index;
 use crate::raft::terms;
 use crate::state::{SnapshotError, check_commands};
-use crate::types::{Entry, LogId, MemberId, StoredMembership, TypeConfig, Vote};
+use crate::types::{Entry, LogId, MemberId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, Vote, WatchReceiver};
 use crate::wire;
 
 /// The service `chainfire.Raft`.
@@ -58,7 +58,7 @@ fn validate_vote(
     log_ids: impl IntoIterator<Item = LogId>,
 ) -> Result<Vote, Status> {
     let vote = Vote::from(vote.unwrap_or_default());
-    let term = member.raft().metrics().borrow().current_term;
+    let term = member.raft().metrics().borrow_watched().current_term;
     terms::check_plausible(term, &vote, log_ids).map_err(|implausible| {
         let sender = vote.leader_id.node_id;
         let address = member.membership().get_node(&sender).map(|peer| peer.address.clone());
@@ -97,7 +97,7 @@ impl raft_server::Raft for RaftService {
             .check_request(request.must_have, sent)
             .await?;
         let response = member.raft().append_entries(rpc).await.map_err(raft_error)?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
             member.leader_contact().record_contact();
         }
         Ok(Response::new(encode_append_reply(response)))
@@ -107,10 +107,7 @@ impl raft_server::Raft for RaftService {
         let request = request.into_inner();
         let member = self.addressed_member(&request.cluster_id, request.to)?;
         let last_log_id = request.last.map(LogId::from);
-        let rpc = VoteRequest {
-            vote: validate_vote(&member, request.vote, last_log_id)?,
-            last_log_id,
-        };
+        let rpc = VoteRequest::new(validate_vote(&member, request.vote, last_log_id)?, last_log_id);
         member.rollback_detector().check_request(request.must_have, []).await?;
         let voting = member.leader_contact().begin_voting();
         let response = member.raft().vote(rpc).await.map_err(raft_error)?;
@@ -136,7 +133,7 @@ impl raft_server::Raft for RaftService {
             .last_log_id;
         let (is_leader, term, known) = {
             let metrics = member.raft().metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let known = metrics
                 .membership_config
                 .membership()
@@ -208,9 +205,8 @@ impl raft_server::Raft for RaftService {
             meta: SnapshotMeta {
                 last_log_id: start.last.map(LogId::from),
                 last_membership,
-                snapshot_id: start.snapshot_id,
             },
-            snapshot: Box::new(adopted),
+            snapshot: adopted,
         };
         let response = member
             .raft()
@@ -288,23 +284,17 @@ fn copy_payload(mut entry: proto::Entry) -> proto::Entry {
     entry
 }
 
-fn encode_append_reply(response: AppendEntriesResponse<MemberId>) -> proto::AppendReply {
+fn encode_append_reply(response: AppendResult<TypeConfig>) -> proto::AppendReply {
     use proto::append_reply::Outcome;
-    let mut reply = proto::AppendReply::default();
-    let outcome = match response {
-        AppendEntriesResponse::Success => Outcome::Success,
-        AppendEntriesResponse::PartialSuccess(matching) => {
-            reply.matching = matching.map(proto::LogId::from);
-            Outcome::Partial
-        }
-        AppendEntriesResponse::Conflict => Outcome::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => {
-            reply.vote = Some(vote.into());
-            Outcome::HigherVote
-        }
+    let (outcome, vote) = match response {
+        Ok(_) => (Outcome::Success, None),
+        Err(AppendError::Conflict { .. }) => (Outcome::Conflict, None),
+        Err(AppendError::HigherVote(vote)) => (Outcome::HigherVote, Some(vote.into())),
     };
-    reply.set_outcome(outcome);
-    reply
+    proto::AppendReply {
+        outcome: outcome.into(),
+        vote,
+    }
 }
 
 fn malformed_status(error: CodecError) -> Status {
@@ -319,13 +309,13 @@ fn snapshot_status(error: SnapshotError) -> Status {
     Status::internal(error.to_string())
 }
 
-fn raft_error(error: RaftError<MemberId>) -> Status {
+fn raft_error(error: RaftError<TypeConfig>) -> Status {
     match error {
         RaftError::Fatal(error) => fatal_status(error),
         RaftError::APIError(never) => match never {},
     }
 }
 
-fn fatal_status(error: Fatal<MemberId>) -> Status {
+fn fatal_status(error: Fatal<TypeConfig>) -> Status {
     Status::unavailable(format!("this member has stopped: {error}"))
 }

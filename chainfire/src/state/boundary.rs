@@ -40,7 +40,7 @@ impl EntryBoundary {
         }
         let mut known: BTreeMap<MemberId, LogId> = self.progress.iter().copied().collect();
         for proto::Progress { member, synced } in reported {
-            let synced = synced.map(LogId::from).unwrap_or_default();
+            let synced = LogId::from(synced.unwrap_or_default());
             let known = known.entry(member).or_insert(synced);
             *known = synced.max(*known);
         }
@@ -95,7 +95,7 @@ impl EntryBoundary {
             .transpose()?
             .unwrap_or_default();
         let progress = meta.progress.into_iter();
-        let progress = progress.map(|it| (it.member, it.synced.map(LogId::from).unwrap_or_default()));
+        let progress = progress.map(|it| (it.member, LogId::from(it.synced.unwrap_or_default())));
         let progress = progress.collect();
         Ok(Self {
             applied: meta.applied.map(LogId::from),

@@ -1,11 +1,13 @@
 //! Implements the state machine interface of openraft.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::storage::{RaftStateMachine, Snapshot, SnapshotMeta};
-use openraft::{AnyError, EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
 use super::apply::{self, ApplyError};
@@ -16,9 +18,7 @@ use super::snapshot::{SnapshotError, SnapshotFile, SnapshotStore};
 use crate::log::SyncGate;
 use crate::metrics::StateMetrics;
 use crate::proto;
-use crate::types::{
-    CommandResult, CommandResults, Entry, LogId, MemberId, Peer, StorageError, StoredMembership, TypeConfig,
-};
+use crate::types::{CommandResult, CommandResults, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// How long the applier may wait for the flusher before the member stops.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ impl StateMachine {
         current: Option<SnapshotFile>,
         flush_limits: FlushLimits,
         metrics: Arc<StateMetrics>,
-    ) -> std::io::Result<Self> {
+    ) -> io::Result<Self> {
         state.set_snapshot_bytes(current.as_ref().map_or(0, |file| file.bytes));
         let flusher = Flusher::spawn(state.clone(), flush_limits)?;
         Ok(Self {
@@ -68,7 +68,25 @@ impl StateMachine {
         self.snapshots.clone()
     }
 
-    fn apply_entry(&self, entry: Entry) -> Result<CommandResults, ApplyError> {
+    /// Applies the next committed entry, once this member's disk has it.
+    pub async fn apply_entry(&mut self, entry: Entry) -> io::Result<CommandResults> {
+        let at = entry.log_id;
+        self.gate.wait_until_synced(at.index).await?;
+        let answer = self.apply_payload(entry).map_err(|error| {
+            tracing::error!(%error, index = at.index, "failed to apply an entry");
+            if let ApplyError::Base(error) = &error {
+                self.state.mark_damaged(error);
+            }
+            io::Error::other(error)
+        })?;
+        let unknown = answer.iter().filter(|answer| matches!(answer, CommandResult::Unknown));
+        self.metrics.commands_unknown.inc_by(unknown.count() as u64);
+        self.state.notify_applied();
+        self.wait_for_capacity().await?;
+        Ok(answer)
+    }
+
+    fn apply_payload(&self, entry: Entry) -> Result<CommandResults, ApplyError> {
         let at = entry.log_id;
         let mut window = self.state.window_mut();
         match entry.payload {
@@ -85,7 +103,7 @@ impl StateMachine {
     }
 
     /// Pauses the applier while the flusher is far behind.
-    async fn wait_for_capacity(&self) -> Result<(), StorageError> {
+    async fn wait_for_capacity(&self) -> io::Result<()> {
         let begun = tokio::time::Instant::now();
         loop {
             let flushed = self.state.flush_done_signal().notified();
@@ -94,15 +112,13 @@ impl StateMachine {
                 self.state.flush_request_signal().notify_one();
             }
             if let Some(reason) = self.state.damage_reason() {
-                return Err(write_error(&std::io::Error::other(reason)));
+                return Err(io::Error::other(reason));
             }
             if bytes <= self.flush_limits.stall_bytes {
                 return Ok(());
             }
             if begun.elapsed() > FLUSH_TIMEOUT {
-                return Err(write_error(&std::io::Error::other(
-                    "flushing the state timed out after 30 s",
-                )));
+                return Err(io::Error::other("flushing the state timed out after 30 s"));
             }
             // A reader that blocks the flusher may end without a flush, so check again soon.
             let _ = tokio::time::timeout(Duration::from_millis(100), flushed).await;
@@ -111,39 +127,25 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotFile;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let boundary = self.state.last_entry_boundary();
         Ok((boundary.applied, boundary.settings.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<CommandResults>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
-        for entry in entries {
-            let at = entry.log_id;
-            self.gate
-                .wait_until_synced(at.index)
-                .await
-                .map_err(|error| write_error(&error))?;
-            let answer = self.apply_entry(entry).map_err(|error| {
-                tracing::error!(%error, index = at.index, "failed to apply an entry");
-                if let ApplyError::Base(error) = &error {
-                    self.state.mark_damaged(error);
-                }
-                StorageError::from(StorageIOError::apply(at, AnyError::new(&error)))
-            })?;
-            let unknown = answer.iter().filter(|answer| matches!(answer, CommandResult::Unknown));
-            self.metrics.commands_unknown.inc_by(unknown.count() as u64);
-            self.state.notify_applied();
-            self.wait_for_capacity().await?;
-            answers.push(answer);
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let answer = self.apply_entry(entry).await?;
+            if let Some(responder) = responder {
+                responder.send(answer);
+            }
         }
-        Ok(answers)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -155,29 +157,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        // Snapshots are received as files without this method. A caller gets a snapshot of the current state to
-        // overwrite.
-        let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
-        tokio::task::spawn_blocking(move || snapshots.create_unlinked(&state))
-            .await
-            .map_err(|error| write_error(&std::io::Error::other(error)))?
-            .map(Box::new)
-            .map_err(|error| write_error(&error))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<MemberId, Peer>,
-        snapshot: Box<SnapshotFile>,
-    ) -> Result<(), StorageError> {
-        tracing::info!(snapshot = %meta.snapshot_id, bytes = snapshot.bytes, "installing a snapshot");
-        let directory = self.directory.clone();
-        let file = (*snapshot).clone();
-        let loaded = tokio::task::spawn_blocking(move || open::base_from_snapshot(&directory, &file))
-            .await
-            .map_err(|error| write_error(&std::io::Error::other(error)))?;
-        let (base, tip, generation) = loaded.map_err(|error| snapshot_error(meta, &error))?;
+    async fn install_snapshot(&mut self, _: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
+        tracing::info!(snapshot = %snapshot.id(), bytes = snapshot.bytes, "installing a snapshot");
+        let (directory, file) = (self.directory.clone(), snapshot.clone());
+        let loaded = tokio::task::spawn_blocking(move || open::base_from_snapshot(&directory, &file)).await?;
+        let (base, tip, generation) = loaded.map_err(io::Error::other)?;
         self.state.window_mut().replace_base(base, tip);
         self.state.notify_state_replaced();
         self.directory.remove_other_generations(generation);
@@ -186,12 +170,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let current = self.current.lock().clone();
-        match current {
-            Some(file) => Ok(Some(to_snapshot(file)?)),
-            None => Ok(None),
-        }
+        current.map(to_snapshot).transpose()
     }
 }
 
@@ -205,14 +186,15 @@ pub struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let begun = std::time::Instant::now();
         let file = tokio::task::spawn_blocking(move || write_snapshot(&state, &snapshots))
-            .await
-            .map_err(|error| write_error(&std::io::Error::other(error)))?
-            .map_err(|error| write_error(&error))?;
+            .await?
+            .map_err(io::Error::other)?;
         self.metrics.snapshot_seconds.observe(begun.elapsed().as_secs_f64());
         self.metrics.snapshots_built.inc();
         keep_if_newest(&file, &self.current, &self.snapshots, &self.state);
@@ -243,29 +225,12 @@ fn write_snapshot(state: &AppliedState, snapshots: &SnapshotStore) -> Result<Sna
     snapshots.create(pinned.boundary().to_meta(), rows)
 }
 
-#[expect(clippy::result_large_err, reason = "the error is openraft's")]
-fn to_snapshot(file: SnapshotFile) -> Result<Snapshot<TypeConfig>, StorageError> {
-    let last_membership = file.membership().map_err(|error| write_error(&error))?;
-    Ok(Snapshot {
-        meta: SnapshotMeta {
-            last_log_id: file.last_log_id(),
-            last_membership,
-            snapshot_id: file.id(),
-        },
-        snapshot: Box::new(file),
-    })
-}
-
-fn write_error(error: &(impl std::error::Error + 'static)) -> StorageError {
-    StorageError::from_io_error(
-        ErrorSubject::StateMachine,
-        ErrorVerb::Write,
-        std::io::Error::other(error.to_string()),
-    )
-}
-
-fn snapshot_error(meta: &SnapshotMeta<MemberId, Peer>, error: &(impl std::error::Error + 'static)) -> StorageError {
-    StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(error)).into()
+fn to_snapshot(file: SnapshotFile) -> io::Result<Snapshot> {
+    let meta = SnapshotMeta {
+        last_log_id: file.last_log_id(),
+        last_membership: file.membership().map_err(io::Error::other)?,
+    };
+    Ok(Snapshot { meta, snapshot: file })
 }
 
 /// Encodes the commands of one entry, with the known sync positions of the members.
@@ -276,12 +241,11 @@ pub fn encode_commands(commands: Vec<proto::Command>, progress: Vec<proto::Progr
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
     use crate::kv::KvLimits;
     use crate::metrics::Metrics;
     use crate::state::{LogExtent, StateOptions};
+    use crate::types::new_log_id;
 
     /// A state that has applied this many entries.
     async fn machine(entries: u64) -> (StateMachine, tempfile::TempDir) {
@@ -294,14 +258,16 @@ mod tests {
         let opened = open::open(&options, LogExtent::default(), Arc::clone(&Metrics::default().state));
         let mut machine = opened.unwrap().machine;
         let blank = |index| Entry {
-            log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+            log_id: new_log_id(1, 1, index),
             payload: EntryPayload::Blank,
         };
-        machine.apply((1..=entries).map(blank)).await.unwrap();
+        for index in 1..=entries {
+            machine.apply_entry(blank(index)).await.unwrap();
+        }
         (machine, directory)
     }
 
-    async fn build(machine: &mut StateMachine) -> Snapshot<TypeConfig> {
+    async fn build(machine: &mut StateMachine) -> Snapshot {
         machine.get_snapshot_builder().await.build_snapshot().await.unwrap()
     }
 
@@ -315,7 +281,7 @@ mod tests {
 
         // One build ends between the arrival and the installation, and one after both.
         let old = build(&mut follower).await.snapshot;
-        let installed = follower.install_snapshot(&sent.meta, Box::new(received.clone()));
+        let installed = follower.install_snapshot(&sent.meta, received.clone());
         installed.await.unwrap();
         keep_if_newest(&old, &follower.current, &follower.snapshots, &follower.state);
 

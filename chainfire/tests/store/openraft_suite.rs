@@ -6,14 +6,15 @@ use chainfire::kv::KvLimits;
 use chainfire::log::{LogOptions, LogStore};
 use chainfire::metrics::Metrics;
 use chainfire::state::{FlushLimits, LogExtent, StateMachine, StateOptions};
-use chainfire::types::{StorageError, TypeConfig};
-use openraft::testing::{StoreBuilder, Suite};
+use chainfire::types::TypeConfig;
+use openraft::StorageError;
+use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 struct TestStoreBuilder;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TestStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().expect("a directory");
         let options = LogOptions::new(directory.path().join("log"), directory.path().join("watermark"));
         let log = LogStore::open(options).expect("a log");
@@ -28,7 +29,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TestStoreBuil
     }
 }
 
-#[test]
-fn openrafts_suite_passes() {
-    Suite::test_all(TestStoreBuilder).expect("every test of the suite");
+#[tokio::test(flavor = "multi_thread")]
+async fn openrafts_suite_passes() {
+    Suite::test_all(TestStoreBuilder)
+        .await
+        .expect("every test of the suite");
 }

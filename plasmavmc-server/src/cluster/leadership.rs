@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use chainfire::node::{Node, NodePhase};
+use chainfire::types::WatchReceiver;
 use plasmavmc_host::agent::send_if_changed;
 use plasmavmc_store::task;
 use tokio::sync::watch;

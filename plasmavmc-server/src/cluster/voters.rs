@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::node::{Member as RaftMember, membership};
+use chainfire::types::WatchReceiver;
 use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::replicas::join_with_and;
 use plasmavmc_core::voters::{self, StoreMember};
@@ -50,7 +51,7 @@ struct Progress {
 
 impl Progress {
     fn observe(&mut self, raft: &RaftMember) -> Vec<StoreMember> {
-        let last_index = raft.raft().metrics().borrow().last_log_index;
+        let last_index = raft.raft().metrics().borrow_watched().last_log_index;
         let expected = std::mem::replace(&mut self.last_index, last_index).or(last_index);
         let membership = raft.membership();
         let is_behind = |id: &u64| *id != raft.id() && Some(membership::match_index(raft, *id)) < expected;

@@ -120,12 +120,11 @@ fn members_replicate_while_the_threads_of_clients_do_nothing() {
     let _second = clients.block_on(Server::start(follower, &addresses[1], AcceptMode::Plain));
 
     replication.block_on(async {
-        let mut known = serving(&leader).await.raft().metrics();
-        let votes = known.wait_for(|metrics| metrics.membership_config.voter_ids().count() == 2);
-        tokio::time::timeout(CASE_TIMEOUT, votes)
-            .await
-            .expect("two voters")
-            .unwrap();
+        let member = serving(&leader).await;
+        let votes = crate::raft::wait_for_status(member.raft(), |metrics| {
+            metrics.membership_config.voter_ids().count() == 2
+        });
+        assert_eq!(tokio::time::timeout(CASE_TIMEOUT, votes).await, Ok(true), "two voters");
         write(&leader.kv(), "needs both".to_owned(), 1).await;
 
         let options = ClientOptions {

@@ -15,7 +15,7 @@ use crate::proto::command::Command;
 use crate::proto::{self, raft_server::Raft};
 use crate::service::RaftService;
 use crate::state::{CommandResult, FEATURE_LEVEL};
-use crate::types::EncodedCommands;
+use crate::types::{EncodedCommands, WatchReceiver};
 use crate::wire::txn_to_command;
 
 async fn start(directory: &Path, how: StartMode) -> Node {
@@ -75,7 +75,7 @@ async fn a_term_near_the_end_of_its_range_is_not_taken_over() {
     let directory = tempfile::tempdir().unwrap();
     let node = start(directory.path(), StartMode::Bootstrap).await;
     let member = serving(&node).await;
-    let before = member.raft().metrics().borrow().current_term;
+    let before = member.raft().metrics().borrow_watched().current_term;
     let service = RaftService::new(node.clone());
     let vote_in = |committed| {
         Some(proto::Vote {
@@ -106,7 +106,7 @@ async fn a_term_near_the_end_of_its_range_is_not_taken_over() {
     let refused = service.append(Request::new(append)).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     node.kv().put("k".into(), "v".into()).await.unwrap();
-    assert_eq!(member.raft().metrics().borrow().current_term, before);
+    assert_eq!(member.raft().metrics().borrow_watched().current_term, before);
     node.shutdown().await;
 }
 
@@ -126,10 +126,10 @@ async fn a_leader_proposes_only_what_it_could_apply() {
             to: member.id(),
             commands: vec![proto::Command { command }],
         };
-        let last = member.raft().metrics().borrow().last_log_index;
+        let last = member.raft().metrics().borrow_watched().last_log_index;
         let refused = service.propose(Request::new(request)).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-        assert_eq!(member.raft().metrics().borrow().last_log_index, last);
+        assert_eq!(member.raft().metrics().borrow_watched().last_log_index, last);
     }
     node.shutdown().await;
 }
@@ -169,7 +169,7 @@ async fn call_set_back(node: &Node, sender: u64) {
     let member = serving(node).await;
     let (term, last) = {
         let metrics = member.raft().metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         (metrics.current_term, metrics.last_log_index.unwrap_or(0))
     };
     let beyond = |entries| {

@@ -172,15 +172,16 @@ async fn a_removal_that_would_leave_no_quorum_is_refused() {
 
 /// Waits until this node knows the member by this address.
 async fn until_at(node: &Node, id: u64, address: &str) {
-    let mut known = serving(node).await.raft().metrics();
-    let is_there = known.wait_for(|metrics| {
+    let member = serving(node).await;
+    let is_there = crate::raft::wait_for_status(member.raft(), |metrics| {
         let peer = metrics.membership_config.membership().get_node(&id);
         peer.is_some_and(|peer| peer.address == address)
     });
-    tokio::time::timeout(CASE_TIMEOUT, is_there)
-        .await
-        .expect("the address in time")
-        .expect("running");
+    assert_eq!(
+        tokio::time::timeout(CASE_TIMEOUT, is_there).await,
+        Ok(true),
+        "the address in time"
+    );
 }
 
 #[tokio::test]
@@ -229,10 +230,11 @@ async fn a_leader_whose_controller_stands_still_hands_over() {
     let other = serving(&cluster.members[1].0).await;
     assert!(stalled.is_leader());
     stalled.leader_contact().controller_tick();
-    let mut metrics = other.raft().metrics();
-    let handed_over = metrics.wait_for(|metrics| metrics.current_leader.is_some_and(|id| id != stalled.id()));
+    let handed_over = crate::raft::wait_for_status(other.raft(), |metrics| {
+        metrics.current_leader.is_some_and(|id| id != stalled.id())
+    });
     let waited = tokio::time::timeout(std::time::Duration::from_secs(30), handed_over).await;
-    assert!(waited.is_ok(), "it still leads");
+    assert_eq!(waited, Ok(true), "it still leads");
 }
 
 #[tokio::test]

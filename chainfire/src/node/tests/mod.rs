@@ -118,16 +118,16 @@ impl ThreeVoterCluster {
         };
         for (node, _) in &cluster.members {
             let member = serving(node).await;
-            let mut known = member.raft().metrics();
-            let voting = known.wait_for(|metrics| {
+            let voting = crate::raft::wait_for_status(member.raft(), |metrics| {
                 metrics.current_leader.is_some()
                     && metrics.membership_config.membership().get_joint_config().len() == 1
                     && metrics.membership_config.voter_ids().count() == 3
             });
-            tokio::time::timeout(CASE_TIMEOUT, voting)
-                .await
-                .expect("three voters")
-                .expect("running");
+            assert_eq!(
+                tokio::time::timeout(CASE_TIMEOUT, voting).await,
+                Ok(true),
+                "three voters"
+            );
         }
         cluster
     }

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use chainfire::log::LogStore;
 use chainfire::types::{Entry, Vote};
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 
-use super::site::{LEADER, LogFixture, SeededRng, all_entries, append, entry, log_id};
+use super::site::{LEADER, LogFixture, SeededRng, all_entries, append, entry, truncate};
 
 const ROUNDS: u64 = 15;
 const SITE_VARIABLE: &str = "CHAINFIRE_TEST_SITE";
@@ -208,7 +209,7 @@ async fn writer() {
             0 if next > 10 => {
                 next -= 1 + dice.below(5);
                 say(WriterEvent::WillTruncate { from: next });
-                store.truncate(log_id(term, next)).await.unwrap();
+                truncate(&mut store, next).await;
                 term = vote(&mut store, term + 1).await;
             }
             1 if next > 300 => purge(&mut store, next - 200).await,
@@ -245,9 +246,7 @@ async fn commit(store: &mut LogStore, upto: u64) {
 }
 
 async fn id_at(store: &mut LogStore, index: u64) -> Option<chainfire::types::LogId> {
-    let entries = openraft::RaftLogReader::try_get_log_entries(store, index..=index)
-        .await
-        .unwrap();
+    let entries = store.try_get_log_entries(index..=index).await.unwrap();
     entries.first().map(|entry| entry.log_id)
 }
 

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use chainfire::log::OpenError;
 use chainfire::types::{Entry, Vote};
 use openraft::LogState;
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 
-use super::site::{LogFixture, SeededRng, all_entries, append, entry, log_id};
+use super::site::{LogFixture, SeededRng, all_entries, append, entry, log_id, truncate};
 
 const FLIPS: usize = 500;
 const CUTS: usize = 400;
@@ -47,7 +48,7 @@ async fn build(site: &LogFixture, last: LastRecord) -> Vec<LogContent> {
         append(&mut store, vec![entry(1, index)]).await.unwrap();
     }
     store.save_committed(Some(log_id(1, 30))).await.unwrap();
-    store.truncate(log_id(1, 50)).await.unwrap();
+    truncate(&mut store, 50).await;
     store.purge(log_id(1, 10)).await.unwrap();
     store.save_vote(&Vote::new_committed(2, 7)).await.unwrap();
     for index in 50..90 {
@@ -65,7 +66,7 @@ async fn build(site: &LogFixture, last: LastRecord) -> Vec<LogContent> {
     // undone: the entries that come back were never taken back towards anyone.
     if matches!(last, LastRecord::Truncation) {
         for from in [89, 88] {
-            store.truncate(log_id(2, from)).await.unwrap();
+            truncate(&mut store, from).await;
             right.push(content(&mut store).await);
         }
     }

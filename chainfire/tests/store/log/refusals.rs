@@ -9,7 +9,7 @@ use chainfire::types::Vote;
 use openraft::storage::RaftLogStorage;
 
 use super::damage::{copy_site, files_of};
-use super::site::{LogFixture, all_entries, append, entry, log_id, sized_entry};
+use super::site::{LogFixture, all_entries, append, entry, sized_entry, truncate};
 
 fn contents(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files_of(root)
@@ -169,7 +169,7 @@ async fn a_crash_between_lowering_and_truncating_is_no_rollback() {
         .await
         .unwrap();
     copy_site(&site.root, &before.root);
-    store.truncate(log_id(1, 4)).await.unwrap();
+    truncate(&mut store, 4).await;
     // The watermark of after, the log of before: what a crash in between leaves.
     fs::copy(site.watermark(), before.watermark()).unwrap();
     let mut store = before.open().unwrap();
@@ -185,7 +185,7 @@ async fn after_a_truncation_no_slot_of_the_watermark_promises_what_is_gone() {
     append(&mut store, (0..10).map(|index| entry(1, index)).collect())
         .await
         .unwrap();
-    store.truncate(log_id(1, 4)).await.unwrap();
+    truncate(&mut store, 4).await;
     drop(store);
     let whole = fs::read(site.watermark()).unwrap();
     for slot in 0..2 {

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use chainfire::log::{LogOptions, LogStore, OpenError};
-use chainfire::types::{EncodedCommands, Entry, LogId, StorageError};
-use openraft::storage::RaftLogStorageExt;
-use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
+use chainfire::types::{EncodedCommands, Entry, LogId, new_log_id};
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::{EntryPayload, RaftLogReader};
 
 /// The member that leads in all tests.
 pub const LEADER: u64 = 7;
@@ -70,7 +70,7 @@ impl SeededRng {
 }
 
 pub fn log_id(term: u64, index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(term, LEADER), index)
+    new_log_id(term, LEADER, index)
 }
 
 /// The one entry that may ever stand at this place.
@@ -96,8 +96,14 @@ pub fn sized_entry(term: u64, index: u64, bytes: usize) -> Entry {
     }
 }
 
-pub async fn append(store: &mut LogStore, entries: Vec<Entry>) -> Result<(), StorageError> {
-    store.blocking_append(entries).await
+pub async fn append(store: &mut LogStore, entries: Vec<Entry>) -> std::io::Result<()> {
+    store.blocking_append(entries).await.map_err(std::io::Error::other)
+}
+
+/// Removes the entries from this index on.
+pub async fn truncate(store: &mut LogStore, from: u64) {
+    let kept = from.checked_sub(1).map(|index| log_id(1, index));
+    store.truncate_after(kept).await.unwrap();
 }
 
 pub async fn all_entries(store: &mut LogStore) -> Vec<Entry> {

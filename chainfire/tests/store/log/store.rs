@@ -9,7 +9,7 @@ use futures::future::{join, join_all};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, LogState, RaftLogReader};
 
-use super::site::{LogFixture, all_entries, append, entry, log_id, sized_entry};
+use super::site::{LogFixture, all_entries, append, entry, log_id, sized_entry, truncate};
 
 #[tokio::test]
 async fn what_was_written_is_there_after_a_reopen() {
@@ -26,7 +26,8 @@ async fn what_was_written_is_there_after_a_reopen() {
                 (id, peer)
             })
             .collect::<std::collections::BTreeMap<_, _>>(),
-    );
+    )
+    .unwrap();
     let special = [EntryPayload::Blank, EntryPayload::Membership(membership)];
     let mut entries: Vec<Entry> = (0..)
         .zip(special)
@@ -67,7 +68,7 @@ async fn truncated_entries_stay_away() {
     let mut store = site.open_with_small_chunks().unwrap();
     let first: Vec<Entry> = (0..100).map(|index| entry(1, index)).collect();
     append(&mut store, first.clone()).await.unwrap();
-    store.truncate(log_id(1, 40)).await.unwrap();
+    truncate(&mut store, 40).await;
     drop(store);
 
     let mut store = site.open_with_small_chunks().unwrap();
@@ -78,7 +79,7 @@ async fn truncated_entries_stay_away() {
 
     let mut store = site.open_with_small_chunks().unwrap();
     assert_eq!(all_entries(&mut store).await, [&first[..40], &second[..]].concat());
-    store.truncate(log_id(1, 0)).await.unwrap();
+    truncate(&mut store, 0).await;
     assert_eq!(store.get_log_state().await.unwrap().last_log_id, None);
     drop(store);
 
@@ -107,7 +108,7 @@ async fn purging_frees_the_disk_and_is_remembered() {
     assert_eq!(store.get_log_state().await.unwrap(), state);
     assert_eq!(all_entries(&mut store).await, entries[150..]);
     // Truncating down to what was purged keeps the purged position as the last.
-    store.truncate(log_id(1, 150)).await.unwrap();
+    truncate(&mut store, 150).await;
     assert_eq!(store.get_log_state().await.unwrap().last_log_id, Some(log_id(1, 149)));
     // A snapshot from a leader may be ahead of all that is here.
     store.purge(log_id(3, 5000)).await.unwrap();
