@@ -114,8 +114,8 @@ impl Tool {
         self.installed_path(checkout).with_context(|| {
             let (name, [major, minor, patch]) = (self.name, self.oldest);
             format!(
-                "cannot install {name}: check the connection to the internet, or put version {major}.{minor}.{patch} or \
-                 later into your search path"
+                "cannot install {name}: put version {major}.{minor}.{patch} or later into your search path, or install \
+                 micromamba and check the connection to the internet"
             )
         })
     }
