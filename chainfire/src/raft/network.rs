@@ -21,7 +21,7 @@ use super::terms;
 use crate::proto::{self, raft_client::RaftClient};
 use crate::state::AppliedState;
 use crate::transport::{self, ConnectOptions};
-use crate::types::{Entry, LogId, MemberId, Peer, Snapshot, SnapshotFile, TypeConfig, Vote};
+use crate::types::{LogId, MemberId, Peer, Snapshot, SnapshotFile, TypeConfig, Vote};
 use crate::wire;
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
@@ -32,12 +32,10 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(600);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Each member writes, and each write goes to each member. So that the messages do not grow with the square of the
-/// members, a learner gets one per this time and member. No commit waits for a learner.
+/// members, a learner gets one batch per this time and member. No commit waits for a learner.
 const LEARNER_PACE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// A learner that is sent this many entries at once is catching up, and is not paced.
 const CATCH_UP_ENTRIES: usize = 32;
-/// Before this many entries are sent to a member that may have them, it is asked.
-const ASK_FIRST_ENTRIES: usize = 16;
 
 type CallError = RPCError<TypeConfig>;
 
@@ -203,7 +201,14 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetworkFactory {
             address: node.address.clone(),
             contact: Arc::clone(&self.contact),
             state: self.state.clone(),
-            continues_after: None,
+            sends_heartbeats: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: MemberId, node: &Peer) -> PeerNetwork {
+        PeerNetwork {
+            sends_heartbeats: true,
+            ..self.new_client(target, node).await
         }
     }
 }
@@ -216,8 +221,7 @@ pub struct PeerNetwork {
     address: String,
     contact: Arc<LeaderContact>,
     state: AppliedState,
-    /// The member is known or expected to lack the entries after this one.
-    continues_after: Option<LogId>,
+    sends_heartbeats: bool,
 }
 
 impl PeerNetwork {
@@ -227,28 +231,29 @@ impl PeerNetwork {
 
     /// How long a call takes at least, so that more entries collect for the next one.
     fn pace(&self, entries: usize, timeout: Duration) -> Duration {
-        let members = self
-            .state
-            .member_count_if_learner(self.target)
-            .filter(|_| entries < CATCH_UP_ENTRIES);
-        let members = u32::try_from(members.unwrap_or(0)).unwrap_or(u32::MAX);
+        let members = self.state.member_count_if_learner(self.target);
+        let Some(members) = members.filter(|_| entries < CATCH_UP_ENTRIES) else {
+            return Duration::ZERO;
+        };
+        if self.sends_heartbeats {
+            // Each round of reads sends a heartbeat to all members, although only those of the voters count.
+            return timeout * 4 / 5;
+        }
+        let members = u32::try_from(members).unwrap_or(u32::MAX);
         (LEARNER_PACE_PER_MEMBER * members).min(timeout * 2 / 5)
     }
 
-    /// Sends these entries, with the vote and the commit index of `rpc`.
     async fn send_append(
         &self,
         rpc: &AppendEntriesRequest<TypeConfig>,
-        prev: Option<LogId>,
-        entries: &[Entry],
         deadline: Instant,
     ) -> Result<AppendResult<TypeConfig>, CallError> {
         let request = proto::AppendRequest {
             cluster_id: self.peers.cluster_id.clone(),
             to: self.target,
             vote: Some(proto::Vote::from(rpc.vote)),
-            prev: prev.map(proto::LogId::from),
-            entries: entries.iter().map(proto::Entry::from).collect(),
+            prev: rpc.prev_log_id.map(proto::LogId::from),
+            entries: rpc.entries.iter().map(proto::Entry::from).collect(),
             committed: rpc.leader_commit.map(proto::LogId::from),
             must_have: self.required_log_id(),
         };
@@ -260,8 +265,8 @@ impl PeerNetwork {
             .map_err(rpc_error)?;
         self.check_response_term(rpc.vote, reply.vote)
             .map_err(unreachable_error)?;
-        let last = entries.last().map(|entry| entry.log_id).or(prev);
-        decode_append_reply(reply, prev, last).map_err(|status| RPCError::Network(NetworkError::new(&status)))
+        decode_append_reply(reply, rpc.prev_log_id, rpc.last_log_id())
+            .map_err(|status| RPCError::Network(NetworkError::new(&status)))
     }
 
     /// Rejects a response with an implausible term.
@@ -287,20 +292,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         }
         let deadline = Instant::now() + option.hard_ttl();
         let paced_until = Instant::now() + self.pace(rpc.entries.len(), option.hard_ttl());
-        let last = rpc.entries.last().map(|entry| entry.log_id);
-        if rpc.entries.len() >= ASK_FIRST_ENTRIES && rpc.prev_log_id != self.continues_after {
-            // A new leader searches for the end of each member's log, and openraft attaches entries to every step.
-            // With fifty members, sending those would keep the leader busy until it has lost its quorum.
-            match self.send_append(&rpc, last, &[], deadline).await? {
-                Err(AppendError::Conflict { .. }) => self.continues_after = rpc.prev_log_id,
-                // A member that has the last entry has all before it.
-                other => return Ok(other),
-            }
-        }
-        let response = self.send_append(&rpc, rpc.prev_log_id, &rpc.entries, deadline).await?;
-        if last.is_some() && response.is_ok() {
-            self.continues_after = last;
-        }
+        let response = self.send_append(&rpc, deadline).await?;
         if Instant::now() < paced_until {
             tokio::time::sleep_until(paced_until).await;
         }

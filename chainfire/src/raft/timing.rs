@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The durations of a member. All members of a cluster use the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// The heartbeat interval of an idle leader. openraft also gives up on an append after this time, so it must exceed
+    /// The heartbeat interval of a leader. openraft also gives up on an append after this time, so it must exceed
     /// the duration of a sync on a slow disk.
     pub heartbeat: Duration,
     /// A member that heard from a leader within this time votes for no other candidate.
