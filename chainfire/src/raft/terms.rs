@@ -13,7 +13,7 @@ const MAX_TERM_JUMP: u64 = 1 << 32;
 pub enum ImplausibleTerm {
     #[error("term {theirs} rejected: implausibly far ahead of this member's term {ours}")]
     TooFarAhead { theirs: u64, ours: u64 },
-    #[error("entry of term {entry} rejected: the message has the earlier term {vote}")]
+    #[error("entry of term {entry} rejected: the message is from an earlier leader, of term {vote}")]
     EntryAheadOfVote { entry: u64, vote: u64 },
 }
 
@@ -24,10 +24,10 @@ pub fn check_plausible(ours: u64, vote: &Vote, named: impl IntoIterator<Item = L
     if theirs.saturating_sub(ours) > MAX_TERM_JUMP {
         return Err(ImplausibleTerm::TooFarAhead { theirs, ours });
     }
-    let latest = named.into_iter().map(|id| id.leader_id.term).max().unwrap_or(0);
-    if latest > theirs {
+    // A term can have several leaders, in the order of their ids.
+    if let Some(later) = named.into_iter().find(|id| id.leader_id > vote.leader_id) {
         return Err(ImplausibleTerm::EntryAheadOfVote {
-            entry: latest,
+            entry: later.leader_id.term,
             vote: theirs,
         });
     }
@@ -66,6 +66,11 @@ mod tests {
                 6,
                 vec![at(7), at(2)],
                 Err(ImplausibleTerm::EntryAheadOfVote { entry: 7, vote: 6 }),
+            ),
+            (
+                6,
+                vec![new_log_id(6, 3, 7)],
+                Err(ImplausibleTerm::EntryAheadOfVote { entry: 6, vote: 6 }),
             ),
         ] {
             assert_eq!(check_plausible(5, &Vote::new(theirs, 2), named), expected);

@@ -180,7 +180,9 @@ impl raft_server::Raft for RaftService {
             ));
         };
         let member = self.addressed_member(&start.cluster_id, start.to)?;
-        let vote = validate_vote(&member, start.vote, start.last.map(LogId::from))?;
+        let last_log_id = start.last.map(LogId::from);
+        let vote = validate_vote(&member, start.vote, last_log_id)?;
+        member.rollback_detector().check_request(None, last_log_id).await?;
         member.leader_contact().record_contact();
         let (path, file) = member.snapshots().begin_receiving().map_err(snapshot_status)?;
         let received = receive_snapshot(&member, tokio::fs::File::from_std(file), &mut parts, start.bytes).await;
@@ -203,7 +205,7 @@ impl raft_server::Raft for RaftService {
             .unwrap_or_default();
         let snapshot = Snapshot {
             meta: SnapshotMeta {
-                last_log_id: start.last.map(LogId::from),
+                last_log_id,
                 last_membership,
             },
             snapshot: adopted,
