@@ -3,7 +3,7 @@
 //! openraft does not wait for an append to be synced. It replicates the entries meanwhile, and applies them as soon as a
 //! quorum has them, which need not include this member. Here they are applied only after this disk has them, too. So
 //! the applied position is one that this member can promise to have (see [`crate::raft::rollback`]), and a crash leaves
-//! no state or snapshot beyond the end of the log.
+//! no applied entry beyond the end of the log.
 //!
 //! What must never happen: the unsynced end grows without bound. The sync thread and the appending tasks share a queue,
 //! and if it were full, each would wait for the other.

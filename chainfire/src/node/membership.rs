@@ -310,9 +310,11 @@ async fn await_change<T>(
         Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
         )))) => Err(MembershipError::InProgress),
+        // Another change came between the two steps of this one.
+        Ok(Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_)))) => Err(MembershipError::InProgress),
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(MembershipError::Kv(KvError::NoLeader {
-                reason: "this member is no longer the leader".to_owned(),
+                reason: "this member is no longer the leader, or cannot reach a majority of the voters".to_owned(),
             }))
         }
         Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {

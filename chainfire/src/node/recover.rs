@@ -260,13 +260,13 @@ impl ClusterRecovery {
     }
 }
 
-/// The metadata of a state with one new member in a new cluster. Its log position uses the term and id of the first
-/// future leader, so that later entries do not look older.
+/// The metadata of a state with one new member in a new cluster. Its log position is in the term before the first
+/// election, like the first entry of any cluster.
 fn single_member_meta(before: &proto::StateMeta, name: &str, advertise: &str) -> proto::StateMeta {
     let id = before.next_member_id.max(1);
     let index = before.applied.map_or(0, |at| at.index);
     let at = Some(proto::LogId {
-        term: 1,
+        term: 0,
         leader: id,
         index,
     });
