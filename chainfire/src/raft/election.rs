@@ -42,6 +42,9 @@ use crate::types::{LogId, MemberId, Membership, Raft, RaftStatus, WatchReceiver}
 /// How often a leader checks its quorum, and other members check whether to campaign.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A leader gives way if it has applied none of its pending entries for this many leases.
+const STUCK_LEASES: u32 = 5;
+
 /// The task that starts elections.
 pub struct ElectionDriver {
     pub id: MemberId,
@@ -62,6 +65,24 @@ struct ElectionState {
     /// A leader is known, but it may be gone.
     has_leader: bool,
     since_quorum_ack: Option<Duration>,
+    /// The first entry of the log that is not applied.
+    first_pending: Option<u64>,
+}
+
+/// Notices a leader whose heartbeats are answered while its writes do not end: a disk hangs, its own or those of a
+/// majority, or the network loses large packets.
+#[derive(Default)]
+struct WriteProgress {
+    waiting: Option<(u64, Instant)>,
+}
+
+impl WriteProgress {
+    /// How long this has been the first pending entry.
+    fn stuck_for(&mut self, first_pending: Option<u64>, now: Instant) -> Duration {
+        let same = self.waiting.filter(|(index, _)| Some(*index) == first_pending);
+        self.waiting = same.or(first_pending.map(|index| (index, now)));
+        same.map_or(Duration::ZERO, |(_, since)| now - since)
+    }
 }
 
 impl ElectionDriver {
@@ -73,16 +94,18 @@ impl ElectionDriver {
     }
 
     async fn election_loop(&self) {
-        let mut failures = 0;
+        let (mut failures, mut progress) = (0, WriteProgress::default());
         let mut delay = self.campaign_delay(&self.election_state().membership, failures);
         loop {
             let state = self.election_state();
             if state.state == ServerState::Leader {
                 failures = 0;
                 self.contact.record_contact();
-                self.check_leadership(&state).await;
+                let stuck_for = progress.stuck_for(state.first_pending, Instant::now());
+                self.check_leadership(&state, stuck_for).await;
                 continue;
             }
+            progress = WriteProgress::default();
             self.raft.runtime_config().heartbeat(true);
             if !is_voter(&state.membership, self.id) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -141,12 +164,14 @@ impl ElectionDriver {
     fn election_state(&self) -> ElectionState {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
+        let next = metrics.last_applied.map_or(0, |id| id.index + 1);
         ElectionState {
             state: metrics.state,
             membership: metrics.membership_config.membership().clone(),
             term: metrics.current_term,
             has_leader: metrics.current_leader.is_some(),
             since_quorum_ack: quorum_silence(&metrics),
+            first_pending: (metrics.last_log_index >= Some(next)).then_some(next),
         }
     }
 
@@ -168,22 +193,23 @@ impl ElectionDriver {
         term_saved && tokio::time::timeout(timeout, decided).await == Ok(true)
     }
 
-    /// Steps down if no quorum responds, or if the disk is full or slow or the controller is stalled while another
-    /// member is healthy. Once the leader is silent, the others can elect a new one.
-    async fn check_leadership(&self, state: &ElectionState) {
+    /// Steps down if no quorum responds, or if the disk is full or slow, or the writes or the controller are stalled,
+    /// while another member is healthy. Once the leader is silent, the others can elect a new one.
+    async fn check_leadership(&self, state: &ElectionState, stuck_for: Duration) {
         let alone = state.membership.voter_ids().count() == 1;
         let quorum_responds = state
             .since_quorum_ack
             .is_none_or(|silence| silence < self.timing.lease * 2);
         self.raft.runtime_config().heartbeat(true);
-        let is_healthy = self.disk.check_free_space().is_ok() && !self.disk.is_slow() && !self.contact.is_stalled();
+        let is_stalled = self.contact.is_stalled() || stuck_for >= self.timing.lease * STUCK_LEASES;
+        let is_healthy = self.disk.check_free_space().is_ok() && !self.disk.is_slow() && !is_stalled;
         if alone || (quorum_responds && is_healthy) {
             tokio::time::sleep(POLL_INTERVAL).await;
         } else if !quorum_responds {
             self.step_down("the leader cannot reach a quorum").await;
         } else if self.has_healthy_peer(state).await {
             self.step_down(
-                "the leader's disk is full or slow, or its controller is stalled, and another member is healthy",
+                "the leader's disk is full or slow, or its writes or its controller are stalled, and another member is healthy",
             )
             .await;
         } else {
@@ -341,6 +367,20 @@ mod tests {
         let joint = membership(&[&[1, 2, 3], &[3, 4, 5]]);
         assert!(!has_quorum(&joint, &[1, 2]));
         assert!(has_quorum(&joint, &[1, 3, 4]));
+    }
+
+    #[test]
+    fn writes_are_stuck_only_while_the_same_entry_is_pending() {
+        let (mut progress, begun) = (WriteProgress::default(), Instant::now());
+        let mut at = |second, pending| {
+            progress
+                .stuck_for(pending, begun + Duration::from_secs(second))
+                .as_secs()
+        };
+        assert_eq!([at(0, None), at(9, None)], [0, 0], "an idle leader");
+        assert_eq!([at(10, Some(5)), at(11, Some(5)), at(14, Some(5))], [0, 1, 4]);
+        assert_eq!([at(15, Some(6)), at(16, Some(7))], [0, 0], "a busy leader");
+        assert_eq!([at(17, None), at(30, Some(7))], [0, 0]);
     }
 
     fn question() -> PreVoteCheck {
