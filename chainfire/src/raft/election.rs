@@ -61,6 +61,8 @@ pub struct ElectionDriver {
 struct ElectionState {
     state: ServerState,
     membership: Membership,
+    /// Also a voter whose removal is not committed: it may be the only one that has that entry.
+    may_campaign: bool,
     term: u64,
     /// A leader is known, but it may be gone.
     has_leader: bool,
@@ -107,11 +109,11 @@ impl ElectionDriver {
             }
             progress = WriteProgress::default();
             self.raft.runtime_config().heartbeat(true);
-            if !is_voter(&state.membership, self.id) {
+            if !state.may_campaign {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let alone = state.membership.voter_ids().count() == 1;
+            let alone = has_quorum(&state.membership, &[self.id]);
             let election_timeout = self.timing.lease + delay + self.unhealthy_extra_delay();
             let silence = self.contact.since_last_contact();
             if !alone && silence < election_timeout {
@@ -168,6 +170,9 @@ impl ElectionDriver {
         ElectionState {
             state: metrics.state,
             membership: metrics.membership_config.membership().clone(),
+            may_campaign: [&metrics.membership_config, &metrics.committed_membership_config]
+                .iter()
+                .any(|it| is_voter(it.membership(), self.id)),
             term: metrics.current_term,
             has_leader: metrics.current_leader.is_some(),
             since_quorum_ack: quorum_silence(&metrics),
@@ -196,7 +201,7 @@ impl ElectionDriver {
     /// Steps down if no quorum responds, or if the disk is full or slow, or the writes or the controller are stalled,
     /// while another member is healthy. Once the leader is silent, the others can elect a new one.
     async fn check_leadership(&self, state: &ElectionState, stuck_for: Duration) {
-        let alone = state.membership.voter_ids().count() == 1;
+        let alone = has_quorum(&state.membership, &[self.id]);
         let quorum_responds = state
             .since_quorum_ack
             .is_none_or(|silence| silence < self.timing.lease * 2);

@@ -224,6 +224,51 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
 }
 
 #[tokio::test]
+async fn one_of_two_voters_that_crashes_while_it_removes_itself_is_elected_to_finish_that() {
+    use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+
+    use crate::log::{LogOptions, LogStore};
+    use crate::types::{Entry, Membership, Payload, new_log_id};
+
+    let mut cluster = ThreeVoterCluster::start(KvLimits::default()).await;
+    let leader = serving(&cluster.members[0].0).await;
+    let (stays, third) = (cluster.members[1].0.id(), cluster.members[2].0.id());
+    membership::remove(&leader, third).await.unwrap();
+    let peer = leader.membership().get_node(&stays).unwrap().clone();
+    drop(leader);
+    let mut stopped = Vec::new();
+    for (node, server) in cluster.members.drain(..) {
+        stopped.push(node.options().clone());
+        node.shutdown().await;
+        server.stop().await;
+    }
+
+    // Only the leader has the entry.
+    let (directory, lock) = crate::node::directory::DataDirectory::acquire(&stopped[0].directory).unwrap();
+    let mut log = LogStore::open(LogOptions::new(directory.log_dir(), directory.watermark_file())).unwrap();
+    let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
+    let remaining = Membership::new(vec![[stays].into()], std::collections::BTreeMap::from([(stays, peer)]));
+    let removal = Entry {
+        log_id: new_log_id(last.leader_id.term, last.leader_id.node_id, last.index + 1),
+        payload: Payload::Membership(remaining.unwrap()),
+    };
+    log.blocking_append([removal]).await.unwrap();
+    drop((log, lock));
+
+    for before in &stopped[..2] {
+        let resumed = options(&before.directory, &before.advertise, StartMode::Resume, before.limits);
+        let node = start_node(resumed).await;
+        let server = Server::start(node.clone(), &before.advertise, AcceptMode::Plain).await;
+        cluster.members.push((node, server.unwrap()));
+    }
+    let member = serving(&cluster.members[1].0).await;
+    let leads = crate::raft::wait_for_status(member.raft(), |status| {
+        status.state.is_leader() && status.membership_config.voter_ids().eq([stays])
+    });
+    assert_eq!(tokio::time::timeout(CASE_TIMEOUT, leads).await, Ok(true));
+}
+
+#[tokio::test]
 async fn a_leader_whose_controller_stands_still_hands_over() {
     let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let stalled = serving(&cluster.members[0].0).await;
