@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-/// Needed to read the metrics of a [`Raft`].
+/// Needed to read a [`RaftStatus`].
 pub use openraft::rt::WatchReceiver;
 use openraft::type_config::alias;
 
@@ -84,7 +84,6 @@ pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 pub type RaftStatus = openraft::RaftMetrics<TypeConfig>;
-pub type Raft = openraft::Raft<TypeConfig, crate::state::StateMachine>;
 
 pub fn new_log_id(term: u64, leader: MemberId, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: leader }, index)

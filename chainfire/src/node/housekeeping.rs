@@ -11,8 +11,9 @@ use super::identity::{self, KnownPeers};
 use crate::disk::{self, DiskMonitor};
 use crate::log::LogStore;
 use crate::metrics::{Metrics, gauge_value};
+use crate::raft::Raft;
 use crate::state::AppliedState;
-use crate::types::{MemberId, Raft, WatchReceiver};
+use crate::types::{MemberId, WatchReceiver};
 
 /// Takes a snapshot when the log is larger than this and larger than the last snapshot, so that the cost of snapshots
 /// stays proportional to the amount written.

@@ -17,6 +17,7 @@ use crate::disk::DiskMonitor;
 use crate::kv::KvError;
 use crate::log::{LogFailureKind, LogOptions, LogStore};
 use crate::metrics::Metrics;
+use crate::raft::Raft;
 use crate::raft::contact::LeaderContact;
 use crate::raft::election::ElectionDriver;
 use crate::raft::network::{PeerNetworkFactory, PeerPool};
@@ -25,7 +26,7 @@ use crate::raft::reads::{ReadBarrier, ReadIndexWorker};
 use crate::raft::rollback::RollbackDetector;
 use crate::raft::timing::RaftTiming;
 use crate::state::{self, AppliedState, OpenReport, SnapshotStore, StateMachine, StateOptions};
-use crate::types::{MemberId, Membership, Raft, RaftStatus, WatchReceiver};
+use crate::types::{MemberId, Membership, RaftStatus, WatchReceiver};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::Raft;
 use super::contact::LeaderContact;
 use super::network::PeerPool;
 use super::timing::{RaftTiming, TERM_SYNC_TIMEOUT};
@@ -37,7 +38,7 @@ use crate::disk::DiskMonitor;
 use crate::log::LogStore;
 use crate::metrics::RaftMetrics;
 use crate::proto;
-use crate::types::{LogId, MemberId, Membership, Raft, RaftStatus, WatchReceiver};
+use crate::types::{LogId, MemberId, Membership, RaftStatus, WatchReceiver};
 
 /// How often a leader checks its quorum, and other members check whether to campaign.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

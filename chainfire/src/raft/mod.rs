@@ -24,7 +24,9 @@ pub mod snapshot_stream;
 pub mod terms;
 pub mod timing;
 
-use crate::types::{Raft, RaftStatus, WatchReceiver};
+use crate::types::{RaftStatus, TypeConfig, WatchReceiver};
+
+pub type Raft = openraft::Raft<TypeConfig, crate::state::StateMachine>;
 
 /// Waits until the status of a member meets a condition. Returns `false` if the member stops first.
 pub async fn wait_for_status(raft: &Raft, is_met: impl Fn(&RaftStatus) -> bool) -> bool {

@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::Raft;
 use super::network::PeerPool;
 use crate::disk::DiskMonitor;
 use crate::kv::KvError;
@@ -32,7 +33,7 @@ use crate::log::MAX_ENTRY_BYTES;
 use crate::metrics::{RaftMetrics, gauge_value};
 use crate::proto;
 use crate::state::{CommandResult, encode_commands};
-use crate::types::{EncodedCommands, MemberId, Raft, WatchReceiver};
+use crate::types::{EncodedCommands, MemberId, WatchReceiver};
 use crate::wire::{self, CallKind};
 
 /// Per queue. A second entry in progress would split commands that could share one sync and one message.

@@ -12,11 +12,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::Raft;
 use super::network::PeerPool;
 use crate::kv::KvError;
 use crate::metrics::RaftMetrics;
 use crate::state::AppliedState;
-use crate::types::{MemberId, Raft, WatchReceiver};
+use crate::types::{MemberId, WatchReceiver};
 use crate::wire::{self, CallKind};
 
 /// The number of concurrent rounds.
