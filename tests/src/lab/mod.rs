@@ -1,5 +1,6 @@
 //! The lab: every test, torture and benchmark gets its hosts and clusters here.
 
+pub mod build;
 pub mod ceph;
 pub mod cluster;
 pub mod history;

@@ -55,7 +55,8 @@ fn guard_binary() -> PathBuf {
         return PathBuf::from(path);
     }
     let program = std::env::current_exe().unwrap();
-    let beside = program.ancestors().skip(1).take(2);
+    // A test is in `target/PROFILE/build/PACKAGE/HASH/out`.
+    let beside = program.ancestors().skip(1).take(5);
     let mut candidates = beside.map(|directory| directory.join("plasmavmc-guard"));
     candidates
         .find(|path| path.is_file())
@@ -71,7 +72,7 @@ pub fn micro_guest() -> PathBuf {
             let above = program
                 .ancestors()
                 .skip(1)
-                .take(4)
+                .take(6)
                 .map(|above| above.join("guests/micro"));
             above
                 .into_iter()

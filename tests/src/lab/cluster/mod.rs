@@ -28,6 +28,6 @@ pub use images::{PUBLISHER_ADDRESS, Publisher, catalogue_entry, run_tool, small_
 pub use loopback::{LoopbackCluster, with_cluster};
 pub use namespaced::{NamespaceCluster, SHARED_POOL};
 pub use node::Node;
-pub use programs::{Programs, SERVER_ENV, find_program};
+pub use programs::{Programs, SERVER_ENV};
 pub use specs::{bare_vm_request, debian_request, micro_in_network, micro_request, pool_disk, private_nic};
 pub use wait::{report_elapsed, until};

@@ -3,7 +3,9 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+
+use crate::lab::build::find_program;
 
 pub const SERVER_ENV: &str = "PLASMAVMC_SERVER_BIN";
 const FAILPOINT_SERVER_ENV: &str = "PLASMAVMC_MORTAL_SERVER_BIN";
@@ -34,16 +36,4 @@ impl Programs {
             ..Self::find()?
         })
     }
-}
-
-pub fn find_program(variable: &str, name: &str) -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os(variable) {
-        return Ok(PathBuf::from(path));
-    }
-    let program = std::env::current_exe()?;
-    let beside = program.ancestors().skip(1).take(2);
-    let mut candidates = beside.map(|directory| directory.join(name));
-    candidates.find(|path| path.is_file()).with_context(|| {
-        format!("no `{name}` beside this program: `cargo xtask test` builds it, or name it in {variable}")
-    })
 }

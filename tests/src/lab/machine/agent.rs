@@ -9,18 +9,7 @@ const AGENT_ENV: &str = "PLASMAVMC_AGENT_BIN";
 
 /// The agent built beside this program.
 pub fn agent_binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os(AGENT_ENV) {
-        return Ok(PathBuf::from(path));
-    }
-    let program = std::env::current_exe()?;
-    let mut beside = program
-        .ancestors()
-        .skip(1)
-        .take(2)
-        .map(|above| above.join("plasmavmc-agent"));
-    beside
-        .find(|path| path.is_file())
-        .with_context(|| format!("no `plasmavmc-agent` beside this program: build it, or name it in {AGENT_ENV}"))
+    crate::lab::build::find_program(AGENT_ENV, "plasmavmc-agent")
 }
 
 /// Writes a stripped copy of the agent, as small as the packaged one, into a directory.

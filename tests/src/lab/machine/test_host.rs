@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::{Hypervisor, Machine, StartPlan, launch};
@@ -28,14 +28,8 @@ pub fn guest_dir_containing(name: &str, file: &str) -> Result<PathBuf> {
     let directory = match std::env::var_os(GUESTS_ENV) {
         Some(guests) => PathBuf::from(guests).join(name),
         None => {
-            let program = std::env::current_exe()?;
-            let candidates = program
-                .ancestors()
-                .skip(1)
-                .take(4)
-                .map(|above| above.join("guests").join(name));
-            let found = candidates.into_iter().find(|directory| directory.is_dir());
-            found.unwrap_or_else(|| PathBuf::from("target/guests").join(name))
+            let guests = crate::lab::build::find_built("guests")?;
+            guests.unwrap_or_else(|| "target/guests".into()).join(name)
         }
     };
     ensure!(
@@ -49,15 +43,7 @@ pub fn guest_dir_containing(name: &str, file: &str) -> Result<PathBuf> {
 
 /// The guard built beside this program.
 pub fn guard_binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os(GUARD_ENV) {
-        return Ok(PathBuf::from(path));
-    }
-    let program = std::env::current_exe()?;
-    let beside = program.ancestors().skip(1).take(2);
-    let mut candidates = beside.map(|directory| directory.join("plasmavmc-guard"));
-    candidates
-        .find(|path| path.is_file())
-        .context("no `plasmavmc-guard` beside this program: `cargo xtask test` builds it")
+    crate::lab::build::find_program(GUARD_ENV, "plasmavmc-guard")
 }
 
 /// A host for VMs.

@@ -306,10 +306,10 @@ impl Terminal {
 
 /// The checkout, its target directory and the Rust toolchain, one on each line.
 fn visible_directories() -> Result<String> {
-    let test = std::env::current_exe()?;
+    let cli = crate::lab::cluster::Programs::find()?.cli;
     let above = [
         (Path::new(env!("CARGO_MANIFEST_DIR")), 1),
-        (&test, 3),
+        (&cli, 2),
         (Path::new(env!("CARGO")), 2),
     ];
     let directories = above.iter().filter_map(|(path, levels)| path.ancestors().nth(*levels));

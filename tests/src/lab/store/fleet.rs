@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::MemberEnv;
 use super::client::MemberClient;
 use super::readiness::{ExpectedCluster, await_agreement};
-use crate::lab::cluster::find_program;
+use crate::lab::build::find_program;
 use crate::lab::hosts::{Lab, LabHost, Process, Program};
 
 const PORT: u16 = 7400;
