@@ -120,8 +120,13 @@ impl ThreeVoterCluster {
             let member = serving(node).await;
             let voting = crate::raft::wait_for_status(member.raft(), |metrics| {
                 metrics.current_leader.is_some()
-                    && metrics.membership_config.membership().get_joint_config().len() == 1
-                    && metrics.membership_config.voter_ids().count() == 3
+                    && metrics
+                        .committed_membership_config
+                        .membership()
+                        .get_joint_config()
+                        .len()
+                        == 1
+                    && metrics.committed_membership_config.voter_ids().count() == 3
             });
             assert_eq!(
                 tokio::time::timeout(CASE_TIMEOUT, voting).await,
