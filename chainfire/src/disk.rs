@@ -182,8 +182,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Whether every sync has been slow for some time. A sync that hangs is not seen here: a leader notices that its
-    /// writes are stalled.
+    /// Whether every sync has been slow for some time. A sync that hangs is not seen here, but by
+    /// [`crate::raft::fitness`].
     pub fn is_slow(&self) -> bool {
         self.slow_since
             .lock()

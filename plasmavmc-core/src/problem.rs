@@ -62,7 +62,7 @@ pub enum Cause {
     /// A reboot, a shutdown or a drain of a host or of the cluster.
     Maintenance,
     HostOffline,
-    /// The server of a host runs, and cannot open its session.
+    /// The server of a host runs and cannot keep a session, or that of a witness cannot vote.
     HostRefused,
     /// A start, a stop, a migration or a failover is in progress, and nothing has reported an obstacle.
     InProgress,

@@ -7,9 +7,13 @@
 //!
 //! What must never happen: the unsynced end grows without bound. The sync thread and the appending tasks share a queue,
 //! and if it were full, each would wait for the other.
+//!
+//! The waits here have no deadline, because nothing can take back a write that the disk has not finished. Instead,
+//! [`crate::raft::fitness`] reports a wait that lasts, and the leader gives way.
 
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
@@ -22,6 +26,8 @@ struct UnsyncedTail {
     first: Option<u64>,
     last: u64,
     bytes: usize,
+    /// Since when entries have waited without any of them being synced.
+    waiting_since: Option<Instant>,
     /// A sync failed, so the unsynced entries stay unsynced.
     has_failed: bool,
 }
@@ -68,6 +74,12 @@ impl SyncGate {
         !self.unsynced.borrow().contains_index(index)
     }
 
+    /// How long the disk has synced none of the entries that wait for it.
+    pub fn waited_for_sync(&self) -> Duration {
+        let since = self.unsynced.borrow().waiting_since;
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Records entries that are about to be appended. Waits while too much is unsynced. Appends must not overlap.
     pub(crate) async fn track_unsynced(&self, first: u64, last: u64, bytes: usize) -> io::Result<PendingSync> {
         let has_room = |it: &UnsyncedTail| it.has_failed || it.bytes == 0 || it.bytes + bytes <= MAX_UNSYNCED_BYTES;
@@ -77,6 +89,7 @@ impl SyncGate {
         }
         self.unsynced.send_modify(|unsynced| {
             unsynced.first.get_or_insert(first);
+            unsynced.waiting_since.get_or_insert_with(Instant::now);
             unsynced.last = last;
             unsynced.bytes += bytes;
         });
@@ -101,6 +114,7 @@ impl PendingSync {
         self.gate.unsynced.send_modify(|unsynced| {
             unsynced.bytes -= bytes;
             unsynced.first = (unsynced.last > last).then_some(last + 1);
+            unsynced.waiting_since = unsynced.first.map(|_| Instant::now());
         });
     }
 }
@@ -148,7 +162,9 @@ mod tests {
         first.confirm();
         assert!(!is_waiting(&gate, 6));
         assert!(is_waiting(&gate, 7));
+        assert!(gate.unsynced.borrow().waiting_since.is_some());
         second.confirm();
+        assert_eq!(gate.waited_for_sync(), Duration::ZERO);
         assert!(!is_waiting(&gate, 9));
         assert!(gate.is_synced(9));
     }

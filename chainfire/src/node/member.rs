@@ -20,6 +20,7 @@ use crate::metrics::Metrics;
 use crate::raft::Raft;
 use crate::raft::contact::LeaderContact;
 use crate::raft::election::ElectionDriver;
+use crate::raft::fitness::{Fitness, Unfit};
 use crate::raft::network::{PeerNetworkFactory, PeerPool};
 use crate::raft::proposer::{ProposalQueue, Proposer};
 use crate::raft::reads::{ReadBarrier, ReadIndexWorker};
@@ -143,7 +144,7 @@ impl Member {
             log: self.log.clone(),
             peers: Arc::clone(&self.peers),
             contact: Arc::clone(&self.leader_contact),
-            disk: Arc::clone(&self.disk),
+            fitness: self.fitness(),
             timing: self.timing,
             metrics: Arc::clone(&metrics.raft),
         };
@@ -212,9 +213,24 @@ impl Member {
         &self.leader_contact
     }
 
-    /// Whether another member should lead: the disk is full or slow, or the controller is stalled.
-    pub fn is_unfit_to_lead(&self) -> bool {
-        self.disk.check_free_space().is_err() || self.disk.is_slow() || self.leader_contact.is_stalled()
+    fn fitness(&self) -> Fitness {
+        Fitness {
+            disk: Arc::clone(&self.disk),
+            gate: self.log.sync_gate(),
+            contact: Arc::clone(&self.leader_contact),
+            timing: self.timing,
+        }
+    }
+
+    /// Why another member should lead.
+    pub fn unfit_reason(&self) -> Option<Unfit> {
+        self.fitness().unfit_reason()
+    }
+
+    /// Says so if the disk hangs. This member then answers calls, but adds nothing to a quorum.
+    pub fn disk_hang(&self) -> Option<String> {
+        let hangs = self.log.sync_gate().waited_for_sync() >= self.timing.call_timeout;
+        hangs.then(|| "the disk of its state directory hangs. Check that disk and the kernel log".to_owned())
     }
 
     /// Why the applied state was rebuilt when this member was opened, if it was.

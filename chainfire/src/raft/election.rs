@@ -8,7 +8,7 @@
 //!     following ──silent: lease + my turn──► asking ──a quorum would vote──► standing ──► leading
 //!         ▲                                    │                                │            │
 //!         └──────────── refused ◄──────────────┴────────────────────────────────┘            │
-//!         └──── no quorum for two leases, or no room on the disk and elsewhere there is: give way ◄──┘
+//!         └──── no quorum for two leases, or unfit to lead while another member is fit: give way ◄──────┘
 //! ```
 //! What must never happen: a partitioned or stopped member returns and deposes a healthy leader; a leader that receives
 //! no responses, or whose disk is full, keeps its followers waiting by sending heartbeats; a member campaigns again
@@ -31,10 +31,10 @@ use tonic::Status;
 
 use super::Raft;
 use super::contact::LeaderContact;
+use super::fitness::{Fitness, Unfit};
 use super::network::PeerPool;
 use super::timing::{RaftTiming, TERM_SYNC_TIMEOUT};
 use super::wait_for_status;
-use crate::disk::DiskMonitor;
 use crate::log::LogStore;
 use crate::metrics::RaftMetrics;
 use crate::proto;
@@ -53,7 +53,7 @@ pub struct ElectionDriver {
     pub log: LogStore,
     pub peers: Arc<PeerPool>,
     pub contact: Arc<LeaderContact>,
-    pub disk: Arc<DiskMonitor>,
+    pub fitness: Fitness,
     pub timing: RaftTiming,
     pub metrics: Arc<RaftMetrics>,
 }
@@ -72,8 +72,8 @@ struct ElectionState {
     first_pending: Option<u64>,
 }
 
-/// Notices a leader whose heartbeats are answered while its writes do not end: a disk hangs, its own or those of a
-/// majority, or the network loses large packets.
+/// Notices a leader whose heartbeats are answered while its writes do not end: the disks of a majority hang, or the
+/// network loses large packets.
 #[derive(Default)]
 struct WriteProgress {
     waiting: Option<(u64, Instant)>,
@@ -150,9 +150,9 @@ impl ElectionDriver {
 
     /// An extra delay for a member that is unfit to lead, so that healthy members campaign first.
     fn unhealthy_extra_delay(&self) -> Duration {
-        match self.disk.check_free_space() {
-            Ok(()) if !self.contact.is_stalled() => Duration::ZERO,
-            _ => self.timing.lease * 2,
+        match self.fitness.unfit_reason() {
+            None => Duration::ZERO,
+            Some(_) => self.timing.lease * 2,
         }
     }
 
@@ -199,25 +199,24 @@ impl ElectionDriver {
         term_saved && tokio::time::timeout(timeout, decided).await == Ok(true)
     }
 
-    /// Steps down if no quorum responds, or if the disk is full or slow, or the writes or the controller are stalled,
-    /// while another member is healthy. Once the leader is silent, the others can elect a new one.
+    /// Steps down if no quorum responds, or if this member is unfit or its writes are stuck while another member is
+    /// fit. Once the leader is silent, the others can elect a new one.
     async fn check_leadership(&self, state: &ElectionState, stuck_for: Duration) {
         let alone = has_quorum(&state.membership, &[self.id]);
         let quorum_responds = state
             .since_quorum_ack
             .is_none_or(|silence| silence < self.timing.lease * 2);
         self.raft.runtime_config().heartbeat(true);
-        let is_stalled = self.contact.is_stalled() || stuck_for >= self.timing.lease * STUCK_LEASES;
-        let is_healthy = self.disk.check_free_space().is_ok() && !self.disk.is_slow() && !is_stalled;
-        if alone || (quorum_responds && is_healthy) {
+        let unfit = self.fitness.unfit_reason();
+        let is_stuck = stuck_for >= self.timing.lease * STUCK_LEASES;
+        let is_only_slow = unfit == Some(Unfit::DiskSlow) && !is_stuck;
+        if alone || (quorum_responds && unfit.is_none() && !is_stuck) {
             tokio::time::sleep(POLL_INTERVAL).await;
         } else if !quorum_responds {
             self.step_down("the leader cannot reach a quorum").await;
-        } else if self.has_healthy_peer(state).await {
-            self.step_down(
-                "the leader's disk is full or slow, or its writes or its controller are stalled, and another member is healthy",
-            )
-            .await;
+        } else if self.has_successor(state, is_only_slow).await {
+            let why = unfit.map_or_else(|| "the writes of the leader do not end".to_owned(), |it| it.to_string());
+            self.step_down(&why).await;
         } else {
             tokio::time::sleep(self.timing.lease).await;
         }
@@ -237,12 +236,16 @@ impl ElectionDriver {
         tokio::time::sleep(self.timing.lease).await;
     }
 
-    /// Whether another voter responds and is fit to lead.
-    async fn has_healthy_peer(&self, state: &ElectionState) -> bool {
-        let mut replies = self.request_pre_votes(state, None);
-        while let Some((_, answer)) = replies.next().await {
-            if answer.is_ok_and(|reply| !reply.lacks_room) {
-                return true;
+    /// Whether another voter responds and is fit to lead. A disk that is only slow delays every commit that needs it,
+    /// whoever leads. So an election, which stops all writes, then helps only if the fit voters are a quorum by themselves.
+    async fn has_successor(&self, state: &ElectionState, is_only_slow: bool) -> bool {
+        let (mut replies, mut fit) = (self.request_pre_votes(state, None), Vec::new());
+        while let Some((id, answer)) = replies.next().await {
+            if answer.is_ok_and(|reply| !reply.is_unfit) {
+                fit.push(id);
+                if !is_only_slow || has_quorum(&state.membership, &fit) {
+                    return true;
+                }
             }
         }
         false

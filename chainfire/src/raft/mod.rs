@@ -3,6 +3,7 @@
 //! - [`proposer`]: combines many transactions into one log entry; a follower forwards them to the leader.
 //! - [`reads`]: many linearizable reads share one quorum round.
 //! - [`election`]: decides which member stands for election, and when. It stands only if a quorum would vote for it.
+//! - [`fitness`]: whether this member should lead at all.
 //! - [`network`]: the calls to other members, [`snapshot_stream`]: sends snapshots in parts, [`terms`]: rejects implausible terms
 //!   of other members.
 //! - [`rollback`]: detects a member whose disk was reverted to an older copy, before others rely on it.
@@ -16,6 +17,7 @@
 
 pub mod contact;
 pub mod election;
+pub mod fitness;
 pub mod network;
 pub mod proposer;
 pub mod reads;

@@ -99,6 +99,9 @@ fn state_name(state: ServerState) -> &'static str {
 
 /// Why a running member accepts no writes, or an empty string.
 fn unwritable_reason(member: &Member, metrics: &RaftStatus) -> String {
+    if let Some(hang) = member.disk_hang() {
+        return format!("this member cannot write: {hang}");
+    }
     let silent = crate::raft::election::quorum_silence(metrics);
     match metrics.current_leader {
         None => "no leader is known: check that a majority of voters is running and reachable".to_owned(),

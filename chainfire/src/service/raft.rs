@@ -164,7 +164,7 @@ impl raft_server::Raft for RaftService {
             granted: answer.is_ok(),
             reason: answer.err().unwrap_or_default(),
             term,
-            lacks_room: member.is_unfit_to_lead(),
+            is_unfit: member.unfit_reason().is_some(),
         }))
     }
 

@@ -82,7 +82,11 @@ fn absence(
             let text = format!("witness {name} is offline: the loss of another member may end the quorum");
             Problem::needs_person(Cause::HostOffline, text, "Check its power and its network").after(WITNESS_DELAY_MS)
         }),
-        (HostState::Witness, _) => return None,
+        (HostState::Witness, Some(why)) => {
+            let text = format!("witness {name} is running, but cannot vote: {why}");
+            Problem::new(Kind::NeedsPerson, Cause::HostRefused, text).after(WITNESS_DELAY_MS)
+        }
+        (HostState::Witness, None) => return None,
         (HostState::Alive, _) if view.departure(id).is_some_and(|it| it.until_ms < now_ms) => {
             let text = format!("host {name} was to shut down, but is still on and runs no VMs");
             Problem::new(Kind::Healing, Cause::Maintenance, text).with_remedy("Power it off, or activate it")

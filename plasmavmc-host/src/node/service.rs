@@ -404,11 +404,12 @@ impl Node for NodeService {
 
     async fn listening(&self, _: Request<ListeningRequest>) -> RpcResult<ListeningResponse> {
         let member = self.local.node.member().map_err(ApiError::from)?;
+        let refusal = self.local.session_refusal.as_ref().and_then(|why| why.borrow().clone());
         Ok(Response::new(ListeningResponse {
             cluster_id: member.cluster_id().to_owned(),
             since_revision: self.local.backend.cache.listening_revision(),
             now_ms: plasmavmc_store::clock::wall_ms(),
-            session_refusal: self.local.session_refusal.as_ref().and_then(|why| why.borrow().clone()),
+            session_refusal: member.disk_hang().or(refusal),
         }))
     }
 }

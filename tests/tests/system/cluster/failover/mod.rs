@@ -3,6 +3,7 @@
 
 pub mod departure;
 pub mod hung_storage;
+mod hung_store;
 pub mod one_way;
 pub mod partition;
 mod power;

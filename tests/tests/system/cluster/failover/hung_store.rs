@@ -1,0 +1,94 @@
+//! The disk below the store hangs on one member, whose server goes on answering.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_tests::failover::{leader, with_watched_cluster};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
+
+use super::vm_on;
+use crate::cluster::SOON;
+
+/// Writes to the store of a host do not end until this is dropped.
+struct HungStore(PathBuf);
+
+impl HungStore {
+    fn on(cluster: &NamespaceCluster, host: usize) -> Result<Self> {
+        let hung = Self(cluster.lab()[host].volatile_from_outside().context("the host is off")?);
+        ensure!(Command::new("fsfreeze").arg("-f").arg(&hung.0).status()?.success());
+        Ok(hung)
+    }
+}
+
+impl Drop for HungStore {
+    fn drop(&mut self) {
+        drop(Command::new("fsfreeze").arg("-u").arg(&self.0).status());
+    }
+}
+
+/// Three members, each with its store on a file system of its own. The last one joins with these arguments.
+fn on_three_members<F: Future<Output = Result<()>>>(
+    last: &[&str],
+    test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send,
+) {
+    let build = || {
+        let cluster = NamespaceCluster::build(3)?;
+        for (index, host) in cluster.lab().hosts().iter().enumerate() {
+            host.make_volatile(&cluster.server_dir(index).join("chainfire"), 2 << 30)?;
+        }
+        Ok(cluster)
+    };
+    with_watched_cluster(build(), last, |cluster, _| test(cluster));
+}
+
+/// Waits until the status on a host has a problem that begins like this, and names the disk.
+async fn until_disk_is_blamed(cluster: &NamespaceCluster, asked: usize, beginning: &str) -> Result<()> {
+    let client = cluster.client(asked)?;
+    until("the status to name the disk", 3 * SOON, async || {
+        let problems = client.status().await?.problems;
+        let mut texts = problems.iter().map(|problem| &problem.text);
+        let is_named = texts.any(|text| text.starts_with(beginning) && text.contains("state directory hangs"));
+        ensure!(is_named, "{problems:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn a_leader_gives_way_and_says_why() {
+    on_three_members(&[], |cluster| async move {
+        let leads = leader(&cluster, 0).await?;
+        let beside = (leads + 1) % 3;
+        let bystander = vm_on(&cluster, beside, "bystander").await?;
+        let (hung, began) = (HungStore::on(&cluster, leads)?, Instant::now());
+        until("another leader", SOON, async || {
+            ensure!(leader(&cluster, beside).await? != leads);
+            Ok(())
+        })
+        .await?;
+        report_elapsed("another member leads", began);
+        until("the old leader to name its disk", SOON, async || {
+            let warnings = cluster.client(leads)?.status().await?.warnings;
+            let is_named = warnings.iter().any(|it| it.contains("state directory hangs"));
+            ensure!(is_named, "{warnings:?}");
+            Ok(())
+        })
+        .await?;
+        drop(hung);
+        cluster.until_formed(leads, 3).await?;
+        let seen = cluster.client(leads)?.get_vm(&bystander.id).await?;
+        ensure!(seen.pid == bystander.pid, "{seen:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_witness_that_cannot_vote_is_a_problem() {
+    on_three_members(&["--witness"], |cluster| async move {
+        let _hung = HungStore::on(&cluster, 2)?;
+        until_disk_is_blamed(&cluster, 0, "witness h3 is running, but cannot vote").await
+    });
+}
