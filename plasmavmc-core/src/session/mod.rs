@@ -14,6 +14,9 @@
 //! The timings of the cluster may change at any moment, so each heartbeat reads them once, for three things: the terms
 //! that it contains ([`crate::terms`]), the lease that follows from it, and how long its response is useful.
 //!
+//! Heartbeats go to the leader, so they also count while this host's own copy of the store stands still, for example on
+//! a disk that hangs. Such a host starts no VM that is placed on it. So it falls silent, and is fenced like a dead one.
+//!
 //! Must never happen: a heartbeat that is sent twice; one that commits in another session; a lease that is calculated
 //! from anything but the send time of a committed heartbeat.
 
@@ -37,6 +40,9 @@ pub use opening::{StoredSessionState, may_have_running_vms};
 const RETRY_INTERVAL_MS: u64 = 1000;
 /// Timeout of the transaction that opens a session.
 const OPEN_TIMEOUT_MS: u64 = 10_000;
+/// A host falls silent if its view has shown none of its heartbeats for this long. That restarts its HA VMs elsewhere,
+/// which a short stall of a disk is not worth.
+const MAX_VIEW_STALL_MS: u64 = 30_000;
 
 /// Until when leased VMs may execute on a host, by a clock that continues while the host sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,6 +90,8 @@ pub struct SessionInput {
     pub is_guard_timely: bool,
     /// For how long there has been no guard.
     pub guard_gone_ms: Option<u64>,
+    /// The revision of the store that this host acts on.
+    pub view_revision: u64,
 }
 
 /// The next step.
@@ -101,7 +109,7 @@ pub enum SessionStep {
     Send(NextHeartbeat),
 }
 
-/// Why a session cannot be opened yet.
+/// Why a session cannot be opened yet, or cannot be kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionBlocker {
     /// Another instance holds this session, or held it last and may still run VMs.
@@ -109,6 +117,8 @@ pub enum SessionBlocker {
     /// An earlier boot of this machine holds it, and it is not certain yet that no other machine sends heartbeats in
     /// it.
     Rebooted,
+    /// The view of this host stands still, although the store commits.
+    ViewStalled,
 }
 
 /// A heartbeat that is to be sent now.
@@ -168,6 +178,15 @@ struct PendingHeartbeat {
     timings: Timings,
 }
 
+/// Heartbeats that were committed while the view stayed at an earlier revision. Only commits prolong this, so the time
+/// without a quorum or a network does not count.
+#[derive(Debug, Clone, Copy)]
+struct ViewStall {
+    revision: u64,
+    last_commit_ms: u64,
+    lasted_ms: u64,
+}
+
 /// The session of one instance of a host.
 #[derive(Debug, Clone)]
 pub struct HostSession {
@@ -188,6 +207,7 @@ pub struct HostSession {
     last_read_ms: u64,
     silence: Option<HeartbeatSilence>,
     pending: Option<PendingHeartbeat>,
+    stall: Option<ViewStall>,
 }
 
 impl HostSession {
@@ -204,6 +224,7 @@ impl HostSession {
             last_read_ms: 0,
             silence: None,
             pending: None,
+            stall: None,
         }
     }
 
@@ -224,6 +245,12 @@ impl HostSession {
         });
         if lacks_guard {
             return wait_until(now.now_ms + RETRY_INTERVAL_MS);
+        }
+        self.stall.take_if(|stall| stall.revision != now.view_revision);
+        let max_stall_ms = MAX_VIEW_STALL_MS.max(now.timings.failover_after_ms);
+        if self.stall.is_some_and(|stall| stall.lasted_ms >= max_stall_ms) {
+            self.due_ms = now.now_ms + RETRY_INTERVAL_MS;
+            return self.wait_on_blocker(SessionBlocker::ViewStalled);
         }
         if let Some(own) = self.rights.session {
             return self.next_heartbeat(own, now);
@@ -281,6 +308,16 @@ impl HostSession {
             let own = OwnSession { epoch, revision };
             return self.on_opened(own, sent.heartbeat.sequence, GrantedDeadlines::default(), now);
         }
+        let earlier = self.stall.filter(|stall| stall.revision == now.view_revision);
+        let prolonged = |stall: ViewStall| {
+            let pause_ms = now.now_ms.saturating_sub(stall.last_commit_ms);
+            stall.lasted_ms + pause_ms.min(2 * sent.timings.heartbeat_ms)
+        };
+        self.stall = (now.view_revision < revision).then(|| ViewStall {
+            revision: now.view_revision,
+            last_commit_ms: now.now_ms,
+            lasted_ms: earlier.map_or(0, prolonged),
+        });
         self.granted.record_grant(sent.at_ms, sent.heartbeat.terms);
         self.interval_ms = Some(sent.timings.heartbeat_ms);
         let until_ms = until_ms(sent.at_ms, &sent.timings, now.is_guard_timely);

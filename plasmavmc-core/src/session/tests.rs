@@ -27,6 +27,7 @@ fn at(now_ms: u64) -> SessionInput {
         timings: Timings::default(),
         is_guard_timely: true,
         guard_gone_ms: None,
+        view_revision: 9,
     }
 }
 
@@ -251,6 +252,41 @@ fn without_a_guard_no_session_is_opened_and_an_open_one_falls_silent_after_a_lea
     sent(host.next_step(&without(2000, 3999)));
     assert_eq!(host.next_step(&without(3000, 4000)), until(4000));
     sent(host.next_step(&at(3001)));
+}
+
+#[test]
+fn a_host_whose_view_stands_still_falls_silent_until_it_moves() {
+    // Commits a heartbeat at each of these seconds, and returns the step after the last one.
+    let beat = |seconds: &mut dyn Iterator<Item = u64>, view_at: fn(u64) -> u64| {
+        let (mut host, mut last) = (open(), 0);
+        let input = |second| SessionInput {
+            view_revision: view_at(second),
+            ..at(second * 1000)
+        };
+        for second in seconds {
+            sent(host.next_step(&input(second)));
+            host.on_committed(100 + second, &input(second));
+            last = second;
+        }
+        (host.next_step(&input(last + 1)), host)
+    };
+    sent(beat(&mut (2..32), |_| 9).0);
+    // A view that is far behind, but moves; and one that stood still only because nothing was committed.
+    sent(beat(&mut (2..100), |second| second / 20).0);
+    sent(beat(&mut (2..4).chain([100]), |_| 9).0);
+    let (step, mut host) = beat(&mut (2..=32), |_| 9);
+    let blocker = Some(SessionBlocker::ViewStalled);
+    assert_eq!(
+        step,
+        SessionStep::Wait {
+            until_ms: 34_000,
+            blocker
+        }
+    );
+    sent(host.next_step(&SessionInput {
+        view_revision: 10,
+        ..at(34_000)
+    }));
 }
 
 #[test]

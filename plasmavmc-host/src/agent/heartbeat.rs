@@ -88,7 +88,7 @@ impl HeartbeatTask {
             step = match step {
                 SessionStep::Wait { until_ms, blocker } => {
                     if let Some(blocker) = blocker {
-                        let needs_person = matches!(blocker, SessionBlocker::Occupied(_));
+                        let needs_person = blocker != SessionBlocker::Rebooted;
                         let text = describe_blocker(blocker);
                         self.warn_no_session(&text);
                         self.refusal.send_replace(needs_person.then_some(text));
@@ -108,7 +108,10 @@ impl HeartbeatTask {
                     }
                 },
                 SessionStep::Send(heartbeat) => match self.send(&heartbeat).await {
-                    Ok(revision) => session.on_committed(revision, &self.session_inputs()),
+                    Ok(revision) => {
+                        self.refusal.send_replace(None);
+                        session.on_committed(revision, &self.session_inputs())
+                    }
                     Err(HeartbeatError::Write(WriteError::Conflict)) => session.on_conflict(&self.session_inputs()),
                     Err(error) => {
                         self.log_failure(&error);
@@ -122,7 +125,7 @@ impl HeartbeatTask {
 
     fn session_inputs(&self) -> SessionInput {
         let now_ms = boottime_ms();
-        let timings = self.cache.read(|view| view.timings());
+        let (timings, view_revision) = self.cache.read(|view| (view.timings(), view.revision));
         let guard = self.guard.borrow();
         let gone = guard.outage.as_ref();
         SessionInput {
@@ -130,6 +133,7 @@ impl HeartbeatTask {
             timings,
             is_guard_timely: guard.is_realtime,
             guard_gone_ms: gone.map(|(since, _)| millis(since.elapsed())),
+            view_revision,
         }
     }
 
@@ -222,6 +226,9 @@ fn describe_blocker(obstacle: SessionBlocker) -> String {
         SessionBlocker::Rebooted => {
             "this host was rebooted; waiting to confirm that no other host uses its identity".to_owned()
         }
+        SessionBlocker::ViewStalled => "its copy of the store has stopped following the leader. Check the disk of \
+             its state directory, and that its network passes large packets"
+            .to_owned(),
         SessionBlocker::Occupied(session) => format!(
             "the session is held by instance {0} (epoch {1}), which is not a known earlier boot \
              of this host. If the two hosts have cloned disks, join this one as a new host, with \

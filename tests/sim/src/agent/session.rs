@@ -24,6 +24,7 @@ impl World {
             timings: self.timings(site),
             is_guard_timely: true,
             guard_gone_ms: self.sites[site].guard_gone_ms.map(|since| now_ms.saturating_sub(since)),
+            view_revision: self.store.commit_at(self.sites[site].applied).view.revision,
         }
     }
 

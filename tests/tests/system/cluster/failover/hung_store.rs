@@ -92,3 +92,33 @@ fn a_witness_that_cannot_vote_is_a_problem() {
         until_disk_is_blamed(&cluster, 0, "witness h3 is running, but cannot vote").await
     });
 }
+
+mod slow {
+    use plasmavmc_tests::failover::until_failed_over;
+
+    use super::*;
+
+    #[test]
+    fn a_host_that_cannot_follow_the_leader_is_fenced_and_returns_with_its_disk() {
+        on_three_members(&[], |cluster| async move {
+            let leads = leader(&cluster, 0).await?;
+            let victim = (leads + 1) % 3;
+            let vm = vm_on(&cluster, victim, "wanderer").await?;
+            let (hung, began) = (HungStore::on(&cluster, victim)?, Instant::now());
+            let moved = until_failed_over(&cluster, leads, &vm, 4 * SOON).await?;
+            let took = report_elapsed("its VM runs elsewhere", began);
+            ensure!(took.as_secs() >= 30, "a short stall must restart no VM: {took:?}");
+            let beginning = format!("host {} is running, but cannot manage VMs", cluster.host_name(victim));
+            until_disk_is_blamed(&cluster, leads, &beginning).await?;
+            drop(hung);
+            cluster.until_formed(victim, 3).await?;
+            until("the old QEMU to be killed", SOON, async || {
+                cluster.qemus(victim).is_empty().then_some(()).context("it is there")
+            })
+            .await?;
+            let seen = cluster.client(victim)?.get_vm(&vm.id).await?;
+            ensure!(seen.pid == moved.pid, "{seen:?}");
+            Ok(())
+        });
+    }
+}
