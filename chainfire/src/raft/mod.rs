@@ -26,9 +26,46 @@ pub mod snapshot_stream;
 pub mod terms;
 pub mod timing;
 
-use crate::types::{RaftStatus, TypeConfig, WatchReceiver};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::kv::KvError;
+use crate::types::{MemberId, RaftStatus, TypeConfig, WatchReceiver};
 
 pub type Raft = openraft::Raft<TypeConfig, crate::state::StateMachine>;
+
+/// The pause before the same leader is asked again. One that was just elected is ready after a round of heartbeats.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Waits before a request is retried that the leader `tried` has not accepted for this `reason`: until another leader is
+/// known, or for a short pause. Other changes of the status do not count, because the refused request causes one itself.
+async fn wait_to_retry(raft: &Raft, tried: Option<MemberId>, reason: String, deadline: Instant) -> Result<(), KvError> {
+    if let Err(fatal) = &raft.metrics().borrow_watched().running_state {
+        let reason = fatal.to_string();
+        return Err(KvError::Unavailable { reason });
+    }
+    let until = Instant::now() + RETRY_PAUSE;
+    if until >= deadline {
+        return Err(KvError::NoLeader { reason });
+    }
+    let replaced = wait_for_status(raft, |status| status.current_leader != tried);
+    match tokio::time::timeout_at(until, replaced).await {
+        Ok(false) => Err(KvError::Unavailable {
+            reason: "shutting down".to_owned(),
+        }),
+        Ok(true) | Err(_) => Ok(()),
+    }
+}
+
+/// The leader that a member knows of, and its address.
+fn known_leader(raft: &Raft) -> Option<(MemberId, String)> {
+    let status = raft.metrics();
+    let status = status.borrow_watched();
+    let id = status.current_leader?;
+    let peer = status.membership_config.membership().get_node(&id);
+    Some((id, peer.map(|peer| peer.address.clone()).unwrap_or_default()))
+}
 
 /// Waits until the status of a member meets a condition. Returns `false` if the member stops first.
 pub async fn wait_for_status(raft: &Raft, is_met: impl Fn(&RaftStatus) -> bool) -> bool {

@@ -216,39 +216,20 @@ impl Proposer {
         commands: Vec<proto::Command>,
         deadline: Instant,
     ) -> Result<Vec<CommandResult>, KvError> {
-        let mut known = self.raft.metrics();
         loop {
-            let leader = {
-                let metrics = known.borrow_and_update();
-                metrics.current_leader.map(|id| {
-                    let address = metrics
-                        .membership_config
-                        .membership()
-                        .get_node(&id)
-                        .map(|peer| peer.address.clone());
-                    (id, address.unwrap_or_default())
-                })
-            };
+            let leader = super::known_leader(&self.raft);
+            let tried = leader.as_ref().map(|(id, _)| *id);
             let attempt = match leader {
                 Some((id, _)) if id == self.id => self.propose_locally(commands.clone(), deadline).await,
                 Some((id, address)) => self.forward_to_leader(id, &address, commands.clone(), deadline).await,
                 None => ProposalOutcome::NotAccepted("no leader elected".to_owned()),
             };
-            let reason = match attempt {
+            match attempt {
                 ProposalOutcome::Final(outcome) => return outcome,
-                ProposalOutcome::NotAccepted(reason) => reason,
-            };
-            if let Err(fatal) = &known.borrow_watched().running_state {
-                return Err(KvError::Unavailable {
-                    reason: fatal.to_string(),
-                });
+                ProposalOutcome::NotAccepted(reason) => {
+                    super::wait_to_retry(&self.raft, tried, reason, deadline).await?
+                }
             }
-            // Another member may become the leader soon. Retry when that is known, or after a short pause.
-            let pause = Instant::now() + Duration::from_millis(100);
-            if pause >= deadline {
-                return Err(KvError::NoLeader { reason });
-            }
-            let _ = tokio::time::timeout_at(pause, known.changed()).await;
         }
     }
 

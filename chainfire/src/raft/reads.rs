@@ -17,7 +17,7 @@ use super::network::PeerPool;
 use crate::kv::KvError;
 use crate::metrics::RaftMetrics;
 use crate::state::AppliedState;
-use crate::types::{MemberId, WatchReceiver};
+use crate::types::MemberId;
 use crate::wire::{self, CallKind};
 
 /// The number of concurrent rounds.
@@ -118,38 +118,21 @@ impl ReadIndexWorker {
         if crate::faults::stale_reads() {
             return Ok(());
         }
-        let mut metrics_rx = self.raft.metrics();
         loop {
-            let reason = match self.read_index(deadline).await {
+            let leader = super::known_leader(&self.raft);
+            let tried = leader.as_ref().map(|(id, _)| *id);
+            match self.read_index(leader, deadline).await {
                 Ok(index) => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     return self.state.wait_applied(index, left).await;
                 }
-                Err(reason) => reason,
-            };
-            if let Err(fatal) = &metrics_rx.borrow_and_update().running_state {
-                return Err(KvError::Unavailable {
-                    reason: fatal.to_string(),
-                });
+                Err(reason) => super::wait_to_retry(&self.raft, tried, reason, deadline).await?,
             }
-            let pause = Instant::now() + Duration::from_millis(50);
-            if pause >= deadline {
-                return Err(KvError::NoLeader { reason });
-            }
-            let _ = tokio::time::timeout_at(pause, metrics_rx.changed()).await;
         }
     }
 
     /// Asks the leader for the index that must be applied. This request may always be retried.
-    async fn read_index(&self, deadline: Instant) -> Result<u64, String> {
-        let leader = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.current_leader.map(|id| {
-                let peer = metrics.membership_config.membership().get_node(&id);
-                (id, peer.map(|peer| peer.address.clone()).unwrap_or_default())
-            })
-        };
+    async fn read_index(&self, leader: Option<(MemberId, String)>, deadline: Instant) -> Result<u64, String> {
         match leader {
             None => Err("no leader elected".to_owned()),
             Some((id, _)) if id == self.id => leader_read_index(&self.raft)

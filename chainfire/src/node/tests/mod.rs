@@ -5,6 +5,7 @@ mod hostile;
 mod life;
 mod recover;
 mod setback;
+mod shaky_quorum;
 mod tidings;
 
 use std::path::Path;

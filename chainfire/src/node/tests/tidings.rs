@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::raft::timing::RaftTiming;
 
 impl ThreeVoterCluster {
-    fn leader(&self) -> &Node {
+    pub(super) fn leader(&self) -> &Node {
         let leads = |node: &&Node| node.member().is_ok_and(|member| member.is_leader());
         self.members.iter().map(|(node, _)| node).find(leads).expect("a leader")
     }
