@@ -97,6 +97,7 @@ impl Member {
             peers: Arc::clone(&peers),
             contact: Arc::clone(&leader_contact),
             state: state.clone(),
+            append_timeout: options.timing.lease,
         };
         let raft = start_raft(identity.member_id, options, network, &log, opened.machine).await?;
         let stop = CancellationToken::new();

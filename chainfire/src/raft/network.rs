@@ -189,6 +189,8 @@ pub struct PeerNetworkFactory {
     pub contact: Arc<LeaderContact>,
     /// Provides the log positions that other members must have.
     pub state: AppliedState,
+    /// How long an answer to entries or to a heartbeat is of use: the lease that it would renew.
+    pub append_timeout: Duration,
 }
 
 impl RaftNetworkFactory<TypeConfig> for PeerNetworkFactory {
@@ -201,6 +203,7 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetworkFactory {
             address: node.address.clone(),
             contact: Arc::clone(&self.contact),
             state: self.state.clone(),
+            append_timeout: self.append_timeout,
             sends_heartbeats: false,
         }
     }
@@ -221,6 +224,7 @@ pub struct PeerNetwork {
     address: String,
     contact: Arc<LeaderContact>,
     state: AppliedState,
+    append_timeout: Duration,
     sends_heartbeats: bool,
 }
 
@@ -290,7 +294,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         if self.contact.is_stepping_down() {
             return Err(unreachable_error(Status::unavailable("this leader is stepping down")));
         }
-        let deadline = Instant::now() + option.hard_ttl();
+        let deadline = Instant::now() + self.append_timeout;
         let paced_until = Instant::now() + self.pace(rpc.entries.len(), option.hard_ttl());
         let response = self.send_append(&rpc, deadline).await?;
         if Instant::now() < paced_until {

@@ -5,10 +5,10 @@ use std::time::Duration;
 /// The durations of a member. All members of a cluster use the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// The heartbeat interval of a leader. openraft also gives up on an append after this time, so it must exceed
-    /// the duration of a sync on a slow disk.
+    /// The heartbeat interval of a leader.
     pub heartbeat: Duration,
-    /// A member that heard from a leader within this time votes for no other candidate.
+    /// A member that heard from a leader within this time votes for no other candidate. A leader also gives up on an
+    /// append after this time.
     pub lease: Duration,
     /// The delay between the candidacies of different members, so that votes are rarely split.
     pub stagger: Duration,
