@@ -317,6 +317,8 @@ pub fn quorum_silence(status: &RaftStatus) -> Option<Duration> {
 pub struct PreVoteCheck {
     pub is_leader: bool,
     pub is_candidate: bool,
+    /// Whether the membership in this member's log has the candidate.
+    pub knows_candidate: bool,
     pub since_last_contact: Duration,
     pub lease: Duration,
     pub my_last: Option<LogId>,
@@ -326,6 +328,10 @@ pub struct PreVoteCheck {
 impl PreVoteCheck {
     /// Whether this member would vote for the candidate, or the reason why not.
     pub fn evaluate(&self) -> Result<(), String> {
+        // A candidate with a later log may have joined while this member was away, and need its vote.
+        if !self.knows_candidate && self.candidate_last <= self.my_last {
+            return Err("the candidate has been removed".to_owned());
+        }
         if self.is_leader {
             return Err("this member is the leader".to_owned());
         }
@@ -396,6 +402,7 @@ mod tests {
         PreVoteCheck {
             is_leader: false,
             is_candidate: false,
+            knows_candidate: true,
             since_last_contact: Duration::from_secs(2),
             lease: Duration::from_secs(1),
             my_last: None,
@@ -421,6 +428,21 @@ mod tests {
             ..question()
         };
         assert!(state.evaluate().is_err());
+    }
+
+    #[test]
+    fn an_unknown_candidate_is_voted_for_only_if_it_may_have_joined_meanwhile() {
+        let at = |index| Some(crate::types::new_log_id(1, 1, index));
+        let unknown = |last| PreVoteCheck {
+            knows_candidate: false,
+            my_last: at(5),
+            candidate_last: at(last),
+            ..question()
+        };
+        assert_eq!(
+            [4, 5, 6].map(|last| unknown(last).evaluate().is_ok()),
+            [false, false, true]
+        );
     }
 
     #[test]

@@ -145,16 +145,13 @@ impl raft_server::Raft for RaftService {
         let question = PreVoteCheck {
             is_leader,
             is_candidate: member.leader_contact().is_campaigning(),
+            knows_candidate: known,
             since_last_contact: member.leader_contact().since_last_contact(),
             lease: member.timing().lease,
             my_last,
             candidate_last: request.last.map(LogId::from),
         };
-        let answer = if known {
-            question.evaluate()
-        } else {
-            Err(format!("member {} has been removed", request.candidate))
-        };
+        let answer = question.evaluate();
         if answer.is_ok() {
             member
                 .leader_contact()
