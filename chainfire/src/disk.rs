@@ -38,6 +38,11 @@ const RESERVE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 /// How long to wait before the reserve file is created again after it was released or could not be created.
 const RESERVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// Whether an error was caused by a full disk. openraft keeps only the text of a cause.
+pub fn says_disk_full(error: &str) -> bool {
+    error.contains("No space left")
+}
+
 /// The free space on the disk of a directory, as of the last check, and the speed of its syncs.
 #[derive(Debug)]
 pub struct DiskMonitor {
@@ -259,6 +264,13 @@ mod tests {
         monitor.record_failed_write();
         monitor.record_space(2 * MIN_FREE_BYTES, LARGE, now + RESERVE_RELEASE_DELAY);
         assert!(monitor.has_space_again());
+    }
+
+    #[test]
+    fn a_full_disk_is_known_by_the_text_of_its_error() {
+        let error = std::fs::write("/dev/full", "data").unwrap_err();
+        assert!(says_disk_full(&format!("cannot install a snapshot: {error}")));
+        assert!(!says_disk_full(&std::fs::write("/", "data").unwrap_err().to_string()));
     }
 
     #[test]

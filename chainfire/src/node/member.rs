@@ -13,7 +13,7 @@ use super::directory::DataDirectory;
 use super::housekeeping;
 use super::identity::MemberIdentity;
 use super::{NodeOptions, StartError};
-use crate::disk::DiskMonitor;
+use crate::disk::{self, DiskMonitor};
 use crate::kv::KvError;
 use crate::log::{LogFailureKind, LogOptions, LogStore};
 use crate::metrics::Metrics;
@@ -305,7 +305,7 @@ impl Member {
         match self.log.last_failure() {
             Some(failure) if failure.kind == LogFailureKind::DiskFull => MemberFailure::DiskFull(failure.to_string()),
             Some(failure) => MemberFailure::Failed(format!("{reason}: {failure}")),
-            None if reason.contains("No space left") => MemberFailure::DiskFull(reason),
+            None if disk::says_disk_full(&reason) => MemberFailure::DiskFull(reason),
             None if damaged => MemberFailure::Damaged(reason),
             None => MemberFailure::Failed(reason),
         }

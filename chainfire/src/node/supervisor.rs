@@ -66,8 +66,8 @@ impl StartError {
         match self {
             StartError::Log(OpenError::DiskFull { .. }) => RepairAction::WaitForSpace,
             StartError::State(error) if error.is_disk_full() => RepairAction::WaitForSpace,
-            // openraft loads a snapshot that is ahead of the state, and keeps only the text of an error.
-            StartError::Raft { reason } if reason.contains("No space left") => RepairAction::WaitForSpace,
+            // openraft loads a snapshot that is ahead of the state.
+            StartError::Raft { reason } if crate::disk::says_disk_full(reason) => RepairAction::WaitForSpace,
             StartError::Log(OpenError::Corrupt { .. } | OpenError::RolledBack { .. })
             | StartError::State(_)
             | StartError::Identity(IdentityError::Damaged { .. }) => RepairAction::Reseed,
