@@ -3,6 +3,8 @@
 //! One change at a time, each based on what QEMU has now. The volume of a new disk is created, and added to the status,
 //! before QEMU opens it, as at a start.
 
+use plasmavmc_types::{Disk, DiskBus};
+
 use super::HostAction;
 use super::context::PlacedVm;
 use super::input::{FailedDeviceChange, MachinePhase, ObservedMachine};
@@ -151,17 +153,27 @@ fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDif
             difference.live.push(DeviceChange::ReconnectNic(nic.name.clone()));
         }
     }
-    // The removal is finished first, even if the device is wanted again: it is then added as a new one.
+    // A disk with a PCI slot of its own returns to it. Any other removal is finished first, even if the device is
+    // wanted: it is then added as a new one.
     // A move or a restore goes on with the block nodes of a released disk.
     let stored = &placed.context.vm.stored;
     let is_copying = stored.disk_move().is_some() || stored.live_restore().is_some();
     for name in machine.released_devices.iter().filter(|_| !is_copying) {
-        let removal = match runs.disks.iter().any(|disk| disk.name == *name) {
-            true => DeviceChange::RemoveDisk(name.clone()),
-            false => DeviceChange::RemoveNic(name.clone()),
+        let is_wanted = |disk: &Disk| {
+            desired
+                .disks
+                .iter()
+                .any(|it| it.name == *name && it.location == disk.location)
         };
-        difference.live.retain(|change| *change != removal);
-        difference.live.insert(0, removal);
+        let change = match runs.disks.iter().find(|disk| disk.name == *name) {
+            Some(disk) if disk.bus == DiskBus::VirtioBlk && is_wanted(disk) => {
+                DeviceChange::ReconnectDisk(name.clone())
+            }
+            Some(_) => DeviceChange::RemoveDisk(name.clone()),
+            None => DeviceChange::RemoveNic(name.clone()),
+        };
+        difference.live.retain(|other| *other != change);
+        difference.live.insert(0, change);
     }
     Some(difference)
 }

@@ -82,7 +82,7 @@ pub struct ObservedMachine {
     pub spec: Option<Arc<VmSpec>>,
     /// The cards in `spec` that were to be removed, and that the guest has not released.
     pub disconnected_nics: BTreeSet<ShortName>,
-    /// The disks and cards in `spec` that the guest has released after the wait for it had ended.
+    /// The disks and cards in `spec` that the guest has ejected, or released after the wait for it had ended.
     pub released_devices: BTreeSet<ShortName>,
     /// QEMU was started so that no replica can join.
     pub lacks_replica_support: bool,

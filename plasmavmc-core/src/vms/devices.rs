@@ -12,6 +12,8 @@ use plasmavmc_types::{Cdrom, Disk, DiskBus, Nic, NicModel, ShortName, VmDevice, 
 pub enum DeviceChange {
     AddDisk(ShortName),
     RemoveDisk(ShortName),
+    /// A disk that the guest has ejected, and whose files QEMU still has open.
+    ReconnectDisk(ShortName),
     GrowDisk(ShortName),
     LimitDisk(ShortName),
     AddNic(ShortName),

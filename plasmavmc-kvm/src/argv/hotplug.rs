@@ -53,6 +53,20 @@ pub fn plug_disk(
     })
 }
 
+/// The arguments of `device_add` that return an ejected disk of `spec` to its PCI address. If the VM boots from it, it
+/// also gets its place in the boot order back. Those of other disks may be taken by now.
+pub fn replug_disk(
+    spec: &VmSpec,
+    slots: &PciSlots,
+    disk: &Disk,
+    resources: &VmResources,
+) -> Result<Value, PreflightError> {
+    let field = format!("disks[{}]", disk.name);
+    let address = super::find_slot(spec, slots, HotplugKind::Disk, &disk.name, field)?;
+    let boot_index = super::boot_index(spec, &disk.name).filter(|index| *index == 1 || !spec.boot_order.is_empty());
+    Ok(disk_device(spec, disk, resources, DiskAttachment::Pci(address), boot_index).into_value())
+}
+
 /// The block nodes of a disk, for another QEMU tool. The last one, [`super::disk_node`], exposes its content.
 pub(crate) fn image_nodes(disk: &Disk, resources: &VmResources) -> Result<Vec<Value>, PreflightError> {
     let nodes = disk_nodes(disk, &format!("disks[{}]", disk.name), resources)?;

@@ -41,7 +41,7 @@ pub(crate) use devices::USB_BUS;
 pub use disk::{drive_node, is_replicable};
 pub(crate) use disk::{layer_nodes, merge_target_options, rbd_options, sealed_layer_nodes, top_node_options};
 pub(crate) use hotplug::image_nodes;
-pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, plug_disk, plug_nic, tap_count};
+pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, plug_disk, plug_nic, replug_disk, tap_count};
 pub use names::{disk_device_id, disk_node, disk_node_names, file_node, netdev_id, nic_device_id, top_node};
 pub(crate) use names::{fnv1a_hash, layer_node, layer_prefix, node_key};
 pub use slots::{HotplugKind, PciSlots};

@@ -333,7 +333,7 @@ async fn unplug(qmp: &Qmp, device: &str, timeout: Duration) -> Result<(), Machin
 }
 
 /// The devices that have an id.
-async fn present_devices(qmp: &Qmp) -> Result<BTreeSet<String>, MachineError> {
+pub(super) async fn present_devices(qmp: &Qmp) -> Result<BTreeSet<String>, MachineError> {
     let answer = qmp
         .execute("qom-list", json!({ "path": "/machine/peripheral" }))
         .await?;

@@ -23,6 +23,8 @@ pub(super) type ReplySender = oneshot::Sender<Result<ActionOutput, MachineError>
 pub(super) struct ActionInProgress {
     pub action: MachineAction,
     pub reply_to: Option<ReplySender>,
+    /// It counts as released again if the action fails.
+    pub reconnected_disk: Option<plasmavmc_types::ShortName>,
     pub future: Pin<Box<dyn Future<Output = ActionOutcome> + Send>>,
 }
 
@@ -118,6 +120,7 @@ async fn change_devices(
             limits::add_disk_with_limits(qmp()?, editor, disk, images, &replicas).await
         }
         HotplugCommand::RemoveDisk { name, timeout } => devices::remove_disk(qmp()?, editor, &name, timeout).await,
+        HotplugCommand::ReconnectDisk { name } => limits::reconnect_disk_with_limits(qmp()?, editor, &name).await,
         HotplugCommand::AddNic { nic, taps } => devices::add_nic(qmp()?, editor, nic, taps).await,
         HotplugCommand::RemoveNic { name, timeout } => devices::remove_nic(qmp()?, editor, &name, timeout).await,
         HotplugCommand::ReconnectNic { name } => devices::reconnect_nic(qmp()?, editor, &name).await,

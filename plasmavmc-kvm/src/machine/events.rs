@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::DiskIoError;
 use super::task::MachineTask;
+use crate::argv::{disk_device_id, nic_device_id};
 use crate::qmp::{Qmp, QmpEvent};
 use crate::runtime::file;
 
@@ -71,11 +72,15 @@ impl MachineTask {
         }
     }
 
-    fn on_device_deleted(&mut self, event: &QmpEvent) {
-        let device = event.data.get("device").and_then(Value::as_str);
-        if let Some(name) = device.and_then(|device| self.unplug_requests.remove(device)) {
-            self.state.send_if_modified(|state| state.released_devices.insert(name));
-        }
+    /// A guest may obey a request long after the wait for it has ended, or eject a device without being asked.
+    fn on_device_deleted(&self, event: &QmpEvent) {
+        let deleted = event.data.get("device").and_then(Value::as_str);
+        self.state.send_if_modified(|state| {
+            let disks = state.spec.disks.iter().map(|it| (disk_device_id(&it.name), &it.name));
+            let nics = state.spec.nics.iter().map(|it| (nic_device_id(&it.name), &it.name));
+            let found = disks.chain(nics).find(|(id, _)| Some(id.as_str()) == deleted);
+            found.is_some_and(|(_, name)| state.released_devices.insert(name.clone()))
+        });
     }
 
     fn handle_disk_error(&self, event: &QmpEvent) {

@@ -14,7 +14,7 @@ use super::context::GuestChannels;
 use super::error::MachineError;
 use super::migration::{MachineDescription, MigrationCommand};
 use super::{MachineAction, MachineState, PhaseError};
-use crate::argv::{ResolvedImage, disk_device_id, nic_device_id};
+use crate::argv::ResolvedImage;
 use crate::channel::{SocketError, socket};
 use crate::qga::QgaClient;
 
@@ -70,6 +70,10 @@ pub enum HotplugCommand {
         name: ShortName,
         /// For the guest to release it.
         timeout: Duration,
+    },
+    /// Gives the guest a disk back that it has ejected.
+    ReconnectDisk {
+        name: ShortName,
     },
     AddNic {
         nic: Nic,
@@ -138,14 +142,11 @@ impl MachineCommand {
         })
     }
 
-    /// The id in QEMU and the name of the device that the guest is asked for.
-    pub fn device_to_release(&self) -> Option<(String, ShortName)> {
-        let MachineCommand::HotplugCommand(command) = self else {
-            return None;
-        };
-        match &**command {
-            HotplugCommand::RemoveDisk { name, .. } => Some((disk_device_id(name), name.clone())),
-            HotplugCommand::RemoveNic { name, .. } => Some((nic_device_id(name), name.clone())),
+    pub fn disk_to_reconnect(&self) -> Option<ShortName> {
+        match self {
+            MachineCommand::HotplugCommand(command) if let HotplugCommand::ReconnectDisk { name } = &**command => {
+                Some(name.clone())
+            }
             _ => None,
         }
     }

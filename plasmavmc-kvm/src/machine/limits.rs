@@ -5,12 +5,12 @@
 
 use std::num::{NonZeroU32, NonZeroU64};
 
-use plasmavmc_types::{AllowedPorts, Disk, DiskBus, Nic, VmSpec};
+use plasmavmc_types::{AllowedPorts, Disk, DiskBus, Nic, ShortName, VmSpec};
 use serde_json::{Value, json};
 
 use super::devices::{self, RecordEditor};
 use super::error::MachineError;
-use crate::argv::{ResolvedImage, disk_device_id};
+use crate::argv::{ResolvedImage, disk_device_id, replug_disk};
 use crate::qmp::Qmp;
 use crate::replicas::ReplicaName;
 
@@ -71,6 +71,20 @@ pub fn record_firewall(
     outgoing: Option<AllowedPorts>,
 ) -> Result<(), MachineError> {
     editor.update_spec(|fields| (fields.allowed_ports, fields.allowed_outgoing) = (incoming, outgoing))
+}
+
+/// Attaches a new device to the block nodes of an ejected disk. They have stayed open, so the replicas stay in sync.
+pub async fn reconnect_disk_with_limits(
+    qmp: &Qmp,
+    editor: &RecordEditor,
+    name: &ShortName,
+) -> Result<(), MachineError> {
+    let (record, disk) = (&editor.record, editor.disk(name)?);
+    if !devices::present_devices(qmp).await?.contains(&disk_device_id(name)) {
+        let device = replug_disk(&record.spec, &record.slots, disk, &record.placed)?;
+        qmp.execute("device_add", device).await?;
+    }
+    throttle_disk(qmp, disk).await
 }
 
 async fn throttle_disk(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {

@@ -97,7 +97,7 @@ pub struct MachineState {
     pub spec: Arc<VmSpec>,
     /// The cards in `spec` that were to be removed, and that the guest has not released.
     pub disconnected_nics: BTreeSet<ShortName>,
-    /// The disks and cards in `spec` that the guest has released on request. Another removal closes what is left.
+    /// The disks and cards in `spec` that the guest has released or ejected. Their files and taps are still open.
     pub released_devices: BTreeSet<ShortName>,
     /// See [`crate::argv::VmResources::default_aio`].
     pub default_aio: DiskAio,

@@ -1,6 +1,5 @@
 //! The task that owns a machine. Only this task changes the machine's state.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plasmavmc_guard::wire::{ChildInfo, ChildKey, ExitReason};
@@ -51,8 +50,6 @@ pub(super) struct MachineTask {
     reconnect: OptionalFuture<Result<ConnectedMonitor, ConnectError>>,
     /// The caller that waits for the guest to continue. The thaw begins as soon as the monitor responds.
     pub(super) thaw: Option<PendingThaw>,
-    /// The devices that the guest was asked to release, by their ids in QEMU. Such a request cannot be taken back.
-    pub(super) unplug_requests: BTreeMap<String, ShortName>,
     heartbeat: Interval,
 }
 
@@ -117,7 +114,6 @@ impl MachineTask {
             is_outdated: false,
             reconnect: None,
             thaw: None,
-            unplug_requests: BTreeMap::new(),
             heartbeat,
         };
         if let Some(reached) = reached {
@@ -309,11 +305,15 @@ impl MachineTask {
     }
 
     fn start_action(&mut self, action: MachineAction, command: MachineCommand, reply_to: Option<ReplySender>) {
+        let reconnected_disk = command.disk_to_reconnect();
         self.state.send_modify(|state| {
+            // Already now, because the guest may eject the disk again before the action has ended.
+            state
+                .released_devices
+                .retain(|name| Some(name) != reconnected_disk.as_ref());
             state.phase = next_phase(state.phase, &PhaseEvent::ActionStarted(action));
             state.action = Some(action);
         });
-        self.unplug_requests.extend(command.device_to_release());
         let context = MachineContext {
             host: Arc::clone(&self.host),
             key: self.key,
@@ -333,12 +333,19 @@ impl MachineTask {
         self.in_progress = Some(ActionInProgress {
             action,
             reply_to,
+            reconnected_disk,
             future: Box::pin(execute_command(context, command, editor)),
         });
     }
 
     fn on_action_finished(&mut self, outcome: ActionOutcome) {
-        let Some(ActionInProgress { action, reply_to, .. }) = self.in_progress.take() else {
+        let Some(ActionInProgress {
+            action,
+            reply_to,
+            reconnected_disk,
+            ..
+        }) = self.in_progress.take()
+        else {
             return;
         };
         if let Some(record) = outcome.record {
@@ -348,8 +355,10 @@ impl MachineTask {
             let spec = &self.record.spec;
             spec.disks.iter().any(|disk| disk.name == *name) || spec.nics.iter().any(|nic| nic.name == *name)
         };
-        self.unplug_requests.retain(|_, name| is_listed(name));
         self.state.send_modify(|state| {
+            state
+                .released_devices
+                .extend(reconnected_disk.filter(|_| outcome.result.is_err()));
             state.released_devices.retain(is_listed);
             if *state.spec != self.record.spec {
                 state.spec = Arc::new(self.record.spec.clone());
@@ -410,6 +419,7 @@ impl MachineTask {
             action,
             reply_to,
             future,
+            ..
         }) = self.in_progress.take()
         {
             let reason = PhaseError::Gone;

@@ -99,7 +99,7 @@ fn a_card_that_the_guest_has_kept_is_reconnected_only_with_the_same_settings() {
 }
 
 #[test]
-fn a_device_that_is_wanted_again_and_was_released_late_is_removed_before_it_is_added() {
+fn a_released_disk_that_is_wanted_is_reconnected_and_any_other_device_is_removed_first() {
     let card = Nic::new(name("net0"), MacAddress::in_qemu_range([1; 3]), NicNetwork::User);
     let released = |device| {
         let devices = |fields: &mut VmSpecFields| {
@@ -110,8 +110,13 @@ fn a_device_that_is_wanted_again_and_was_released_late_is_removed_before_it_is_a
             .local(|local| local.machine.as_mut().unwrap().released_devices = [name(device)].into())
     };
     released("net0").check("RemoveNic(ShortName(\"net0\"))");
-    released("data").check("RemoveDisk(ShortName(\"data\"))");
-    wants(released("data"), |fields| fields.disks[1].size_mb = 16).check("RemoveDisk(ShortName(\"data\"))");
+    released("data").check("ReconnectDisk(ShortName(\"data\"))");
+    wants(released("data"), |fields| fields.disks[1].size_mb = 16).check("ReconnectDisk(ShortName(\"data\"))");
+    wants(released("data"), |fields| {
+        fields.disks[1].location = disk("other").location
+    })
+    .written("report running")
+    .check("RemoveDisk(ShortName(\"data\"))");
     let moving = released("data").cluster(|mut cluster| {
         crate::snapshots::tests::change(&mut cluster, 1, |points| {
             points.disk_move = Some(plasmavmc_types::DiskMove {

@@ -92,6 +92,7 @@ fn describe_change(change: &DeviceChange) -> String {
     match change {
         DeviceChange::AddDisk(name) => format!("adding disk {name}"),
         DeviceChange::RemoveDisk(name) => format!("removing disk {name}"),
+        DeviceChange::ReconnectDisk(name) => format!("reconnecting the ejected disk {name}"),
         DeviceChange::GrowDisk(name) => format!("resizing disk {name}"),
         DeviceChange::LimitDisk(name) => format!("setting the limits of disk {name}"),
         DeviceChange::AddNic(name) => format!("adding network card {name}"),
@@ -185,6 +186,7 @@ async fn prepare_hotplug(
     Ok(match change {
         DeviceChange::RemoveDisk(name) => HotplugCommand::RemoveDisk { name, timeout },
         DeviceChange::RemoveNic(name) => HotplugCommand::RemoveNic { name, timeout },
+        DeviceChange::ReconnectDisk(name) => HotplugCommand::ReconnectDisk { name },
         DeviceChange::ReconnectNic(name) => HotplugCommand::ReconnectNic { name },
         DeviceChange::GrowDisk(name) => {
             let size_mb = find_disk(spec, &name).ok_or_else(gone)?.size_mb;

@@ -18,7 +18,7 @@ use plasmavmc_tests::replicas::{
 use plasmavmc_tests::snapshots::run_script;
 use rustix::process::Signal;
 
-use super::snapshots::with;
+use super::snapshots::{PUT, with, with_disk};
 
 const WITNESS: usize = 2;
 
@@ -470,6 +470,31 @@ mod slow {
                 .filter(|name| name.ends_with(&id) && !name.starts_with('.'));
             ensure!(disks.count() == 2, "{files:?}");
             Ok(())
+        });
+    }
+
+    #[test]
+    fn a_disk_that_its_guest_ejects_returns_with_its_data_and_its_replica() {
+        with_a_witness(async |cluster, client| {
+            let mut request = with_disk("db", "default")?;
+            request.set_ha(HaPolicy::Auto);
+            request.replicas = 2;
+            let id = client.create_running(request).await?.id;
+            let vm = until_protected(&client, &id).await?;
+            let eject = r#"put db before
+                for round in 1 2; do
+                    guest db 'at=$(readlink -f /sys/block/vda/device/..); at=${at##*/}
+                        slot=$(grep -l "^${at%.*}" /sys/bus/pci/slots/*/address); echo 0 >${slot%/*}/power'
+                    has db before
+                done
+                put db after 1"#;
+            run_script(cluster, WITNESS, &format!("{PUT}{eject}")).await?;
+            let seen = client.get_vm(&id).await?;
+            ensure!(is_protected(&seen) && seen.pid == vm.pid, "{seen:?}");
+            cluster.lab()[primary_and_replica(cluster, &vm)?.0].power_cut()?;
+            until_failed_over(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
+            let check = format!("{PUT}has db before; has db after 1");
+            run_script(cluster, WITNESS, &check).await.map(drop)
         });
     }
 
