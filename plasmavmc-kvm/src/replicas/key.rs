@@ -4,7 +4,7 @@
 //! It is a pre-shared key of TLS. A certificate of the cluster would give a guest that breaks out of its QEMU the rights
 //! of a host; this key gives it nothing but its own disks.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io;
 use std::path::Path;
 
@@ -34,11 +34,7 @@ impl ReplicaKey {
 
     /// Writes it into a directory, in QEMU's format.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
-        let mut line = format!("{PSK_USERNAME}:");
-        for byte in self.0 {
-            let _ = write!(line, "{byte:02x}");
-        }
-        line.push('\n');
+        let line = format!("{PSK_USERNAME}:{}\n", hex::encode(self.0));
         for (name, text) in [(PSK_FILE, line.as_str()), (DH_PARAMS_FILE, DH_GROUP)] {
             crate::file::write_secret(&directory.join(name), text.as_bytes())?;
         }

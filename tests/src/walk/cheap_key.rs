@@ -29,10 +29,7 @@ pub fn make_cheap(repository: &Path, password: &str) -> Result<()> {
     file["data"] = BASE64_STANDARD.encode([&nonce[..], &encrypted].concat()).into();
     // In place, so that it keeps its owner.
     std::fs::write(&path, file.to_string())?;
-    let name: String = Sha256::digest(file.to_string())
-        .iter()
-        .map(|it| format!("{it:02x}"))
-        .collect();
+    let name = hex::encode(Sha256::digest(file.to_string()));
     Ok(std::fs::rename(&path, path.with_file_name(name))?)
 }
 

@@ -14,12 +14,8 @@ pub fn display_value(key: &[u8], value: &[u8]) -> Node {
 fn text_or_hex(value: &[u8]) -> Node {
     match std::str::from_utf8(value) {
         Ok(text) if !text.contains(|c: char| c.is_control() && c != '\n') => text.into(),
-        _ => hex(value).into(),
+        _ => hex::encode(value).into(),
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ impl Checksum {
 
     /// The checksum with the bytes of a finished SHA-256 or SHA-512.
     pub fn from_hash(hash: &[u8]) -> Self {
-        Self(hash.iter().map(|byte| format!("{byte:02x}")).collect())
+        Self(hex::encode(hash))
     }
 }
 
