@@ -271,7 +271,8 @@ impl Fleet<'_> {
         .await
     }
 
-    async fn lose_zone(&mut self, report: &mut Report) -> Result<()> {
+    async fn lose_zone(&mut self, sampler: &QemuSampler, report: &mut Report) -> Result<()> {
+        let note = |step: &str| eprintln!("{step}: {} VMs were frozen so far", sampler.stopped_qemus().len());
         let voters = self.until_voters(0, 4).await?;
         let count = |zone: &usize| voters.iter().filter(|host| zone_of(**host) == *zone).count();
         let zone = (0..3).rev().max_by_key(count).unwrap_or_default();
@@ -283,9 +284,12 @@ impl Fleet<'_> {
         report.zone_had_leader = hosts.contains(&leader(self.cluster, asked).await?);
         let (began, seconds) = self.fail(&hosts, asked).await?;
         report.zone_failover_s = seconds;
+        note("the zone has failed over");
         self.until_voters(asked, 3).await?;
         report.voters_replaced_s = began.elapsed().as_secs_f64();
+        note("its voters are replaced");
         self.boot(&hosts).await?;
+        note("its hosts are back");
         self.until_voters(asked, 4).await.map(drop)
     }
 
@@ -341,7 +345,7 @@ fn run_servers(options: &Options) -> Result<Report> {
             report.largest = measured;
         }
         let sampler = QemuSampler::start(cluster.lab().directory());
-        fleet.lose_zone(&mut report).await?;
+        fleet.lose_zone(&sampler, &mut report).await?;
         report.zone_frozen_vms = sampler.stopped_qemus().len();
         report.false_fences = fleet.false_fences().await?;
         (report.quiet_s, report.double_runs) = (options.quiet_s, sampler.double_runs().len());
