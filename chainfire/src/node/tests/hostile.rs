@@ -220,3 +220,32 @@ async fn a_majority_that_is_falsely_called_set_back_goes_on_with_what_it_has() {
         node.shutdown().await;
     }
 }
+
+#[tokio::test]
+async fn a_snapshot_that_contradicts_the_applied_entries_is_refused() {
+    let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
+    let node = cluster.leader();
+    let member = serving(node).await;
+    let applied = member.state().last_entry_boundary().applied.unwrap();
+    let (term, sender) = (applied.leader_id.term + 1, member.id() + 1);
+    let start = proto::SnapshotStart {
+        cluster_id: member.cluster_id().to_owned(),
+        to: member.id(),
+        vote: Some(proto::Vote {
+            term,
+            node: sender,
+            committed: true,
+        }),
+        last: Some(crate::types::new_log_id(term, sender, applied.index).into()),
+        ..proto::SnapshotStart::default()
+    };
+    let parts = futures::stream::iter([proto::SnapshotPart {
+        part: Some(proto::snapshot_part::Part::Start(start)),
+    }]);
+    let channel = member.peers().channel(&node.options().advertise).unwrap();
+    let refused = proto::raft_client::RaftClient::new(channel)
+        .install_snapshot(parts)
+        .await;
+    let refused = refused.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+}
