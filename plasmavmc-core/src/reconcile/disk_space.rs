@@ -14,7 +14,7 @@ use plasmavmc_types::{DiskLocation, PauseCause, VmStatus};
 
 use super::HostAction;
 use super::context::PlacedVm;
-use super::input::{MachinePhase, ObservedMachine};
+use super::input::{MachineActivity, MachinePhase, ObservedMachine};
 use crate::disk_space::VmSpaceStatus;
 use crate::vms::conditions;
 
@@ -27,6 +27,8 @@ pub(super) fn low_space_message(placed: &PlacedVm<'_>, status: &VmStatus, machin
             existing.or_else(|| disk_full_message(placed, machine))
         }
         MachinePhase::Paused(_) | MachinePhase::Frozen | MachinePhase::Unreachable => existing,
+        // The pause may still take effect, also if there is space again. Without the mark, it would count as a client's.
+        MachinePhase::Running if placed.context.local.activity == Some(MachineActivity::DiskSpace) => existing,
         MachinePhase::Running if placed.should_run_here() => {
             pool_shortage(placed).map(|lack| existing.unwrap_or_else(|| waiting_message(lack)))
         }

@@ -106,6 +106,16 @@ fn what_a_client_pauses_stays_paused_and_what_it_resumes_needs_room() {
 }
 
 #[test]
+fn a_pause_that_takes_effect_after_the_space_has_returned_is_undone() {
+    let marked = ReconcileFixture::running().local(short).written("report running");
+    let pausing = marked.local(|local| local.activity = Some(MachineActivity::DiskSpace));
+    let has_space = pausing.local(enough);
+    has_space.check("nothing");
+    let paused = has_space.local(|local| local.activity = None).seen(ASKED);
+    paused.written("report paused").check("resume");
+}
+
+#[test]
 fn a_freeze_does_not_undo_the_pause_of_a_client() {
     let halted = halted(ReconcileFixture::running()).written("report paused");
     let asked = halted.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
