@@ -370,6 +370,13 @@ impl MachineTask {
             state.phase = next_phase(state.phase, &PhaseEvent::ActionFinished(action, state.qemu.clone()));
             state.action = None;
         });
+        // QEMU may still execute a `stop` that it has not answered. Until it responds again, the guest must not count as
+        // running, or the caller would forget why it has asked.
+        if let (MachineAction::Pause, Err(MachineError::Qmp(error))) = (action, &outcome.result)
+            && !matches!(error, QmpError::Refused { .. })
+        {
+            self.handle_monitor_loss(&error.to_string());
+        }
         send_reply(reply_to, outcome.result);
         self.refresh_status();
     }

@@ -111,8 +111,12 @@ fn a_pause_that_takes_effect_after_the_space_has_returned_is_undone() {
     let pausing = marked.local(|local| local.activity = Some(MachineActivity::DiskSpace));
     let has_space = pausing.local(enough);
     has_space.check("nothing");
-    let paused = has_space.local(|local| local.activity = None).seen(ASKED);
-    paused.written("report paused").check("resume");
+    let ended = has_space.local(|local| local.activity = None);
+    ended.clone().seen(ASKED).written("report paused").check("resume");
+    // QEMU has not answered in time.
+    let silent = ended.local(|local| local.machine.as_mut().unwrap().observed = MachinePhase::Unreachable);
+    let silent = silent.written("report running");
+    silent.seen(ASKED).written("report paused").check("resume");
 }
 
 #[test]

@@ -88,6 +88,24 @@ fn a_command_for_a_change_of_layers_outlasts_a_freeze() {
 }
 
 #[test]
+fn a_guest_whose_pause_was_not_answered_does_not_count_as_running() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("late", "", |_| {})?).await?;
+        machine.cont().await?;
+        let pid = Pid::from_raw(machine.state().borrow().pid).unwrap();
+        kill_process(pid, Signal::STOP)?;
+        machine.pause().await.unwrap_err();
+        assert_eq!(machine.state().borrow().phase, QemuPhase::Unreachable);
+        kill_process(pid, Signal::CONT)?;
+        until(&machine, "responding", SOON, |state| {
+            state.phase != QemuPhase::Unreachable
+        })
+        .await;
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_guest_boots_works_reboots_and_stops() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("life", "", |_| {})?).await?;
