@@ -52,6 +52,11 @@ impl Health {
         };
     }
 
+    /// The members that have answered their last call, but cannot manage VMs or vote.
+    pub fn refusing_members(&self) -> Vec<HostId> {
+        self.probes.lock().refusals.keys().copied().collect()
+    }
+
     /// See [`History::used_delays`].
     pub fn used_delays(&self) -> BySubject<UsedDelay> {
         self.history.lock().used_delays(millis(self.began.elapsed()))
@@ -91,14 +96,16 @@ pub async fn probe_members(member: &Member, schedule: &mut ProbeSchedule, reads_
         let due = peers::member_addresses(view).filter(|(id, ..)| round.contains(id));
         due.map(|(id, _, address)| (id, address.clone())).collect()
     });
+    let own_revision = member.backend.read_view(|view| view.revision);
     let calls = due.iter().map(|(id, address)| async move {
         let call = |mut server: NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
         let answer = peers::call(&member.tls.client_config, address, RESPONSE_TIMEOUT, call).await;
         let answer = answer.ok().map(|answer| ProbeAnswer {
             clock_offset_ms: answer.now_ms.wrapping_sub(wall_ms()).cast_signed(),
             refusal: answer.session_refusal,
+            revision: answer.revision,
         });
-        member.health.probes.lock().record(*id, answer);
+        member.health.probes.lock().record(*id, own_revision, answer);
     });
     join_all(calls).await;
 }

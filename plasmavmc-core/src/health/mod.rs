@@ -28,7 +28,7 @@ use crate::vms::visible::{format_duration, is_off};
 
 pub use crate::problem::{Cause, Goal, Kind, Problem, Subject};
 pub use history::{History, UsedDelay};
-pub use probes::{ProbeAnswer, ProbeSchedule, Probes};
+pub use probes::{NOT_FOLLOWING, ProbeAnswer, ProbeSchedule, Probes};
 
 /// An operation that has bytes left to transfer counts as stalled if it reports nothing for this long.
 const STALLED_AFTER_MS: u64 = 30 * 60_000;

@@ -8,10 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::HostId;
 
 use crate::rotation::Rotation;
-use crate::view::{ClusterView, HeartbeatAges};
+use crate::view::{ClusterView, HeartbeatAges, HostView};
 use crate::vms::visible::{self, HostState};
 
 pub(super) const MAX_CLOCK_SKEW_MS: u64 = 30_000;
+
+/// What is said about a member that answers calls, but does not apply what the others commit.
+pub const NOT_FOLLOWING: &str = "its copy of the store has stopped following the leader. Check the disk of its state \
+     directory, and that its network passes large packets";
 
 /// The last results of the calls.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -20,8 +24,11 @@ pub struct Probes {
     pub unreachable: BTreeSet<HostId>,
     /// How far the clock of each member is ahead of the caller's.
     pub clock_offsets_ms: BTreeMap<HostId, i64>,
-    /// Why a host cannot open its session.
+    /// Why a host cannot open its session, or a witness cannot vote.
     pub refusals: BTreeMap<HostId, String>,
+    /// The caller's revision when a witness last answered. It must have that by the next call. A host needs no such
+    /// check, because it notices that its heartbeats do not appear in its view.
+    pub due_revisions: BTreeMap<HostId, u64>,
 }
 
 /// What a member has answered.
@@ -29,6 +36,7 @@ pub struct Probes {
 pub struct ProbeAnswer {
     pub clock_offset_ms: i64,
     pub refusal: Option<String>,
+    pub revision: u64,
 }
 
 /// Which members are called next.
@@ -59,6 +67,8 @@ impl ProbeSchedule {
         suspects.retain(|host| visible::host(view, heartbeat_ages, *host).state != HostState::Alive);
         probes.unreachable.retain(|host| suspects.contains(host));
         probes.refusals.retain(|host, _| suspects.contains(host));
+        let is_witness = |host: &HostId| view.hosts.get(host).is_some_and(HostView::is_witness);
+        probes.due_revisions.retain(|host, _| is_witness(host));
         // One missed call to a host that sends heartbeats must not end the alert about its clock.
         let offsets_ms = &mut probes.clock_offsets_ms;
         offsets_ms.retain(|host, _| members.contains(host) && !probes.unreachable.contains(host));
@@ -77,16 +87,20 @@ impl ProbeSchedule {
 }
 
 impl Probes {
-    /// Records a call. `None`: the member did not answer.
-    pub fn record(&mut self, host: HostId, answer: Option<ProbeAnswer>) {
+    /// Records a call that was made at this revision. `None`: the member did not answer.
+    pub fn record(&mut self, host: HostId, own_revision: u64, answer: Option<ProbeAnswer>) {
         self.refusals.remove(&host);
+        let due_revision = self.due_revisions.remove(&host);
         let Some(answer) = answer else {
             self.unreachable.insert(host);
             return;
         };
         self.unreachable.remove(&host);
         self.clock_offsets_ms.insert(host, answer.clock_offset_ms);
-        self.refusals.extend(answer.refusal.map(|why| (host, why)));
+        self.due_revisions.insert(host, own_revision);
+        let is_behind = due_revision.is_some_and(|due| answer.revision < due);
+        let refusal = answer.refusal.or_else(|| is_behind.then(|| NOT_FOLLOWING.to_owned()));
+        self.refusals.extend(refusal.map(|why| (host, why)));
     }
 }
 
@@ -113,8 +127,9 @@ mod tests {
                 let answer = ProbeAnswer {
                     clock_offset_ms: 0,
                     refusal: Some("no guard".to_owned()),
+                    revision: 0,
                 };
-                probes.record(host, (host != host_id(7)).then_some(answer));
+                probes.record(host, 0, (host != host_id(7)).then_some(answer));
             }
         }
         assert_eq!((probes.refusals.len(), probes.unreachable.len()), (49, 1));
@@ -130,21 +145,45 @@ mod tests {
             Some(ProbeAnswer {
                 clock_offset_ms,
                 refusal: None,
+                revision: 0,
             })
         };
         for _ in 0..3 {
             for host in next_round(&mut schedule, &cluster, &mut probes, false) {
-                probes.record(host, answer(if host == host_id(3) { -90_000 } else { 0 }));
+                probes.record(host, 0, answer(if host == host_id(3) { -90_000 } else { 0 }));
             }
         }
         assert_eq!(probes.clock_offsets_ms.len(), 12);
         assert_eq!(next_round(&mut schedule, &cluster, &mut probes, false), [host_id(3)]);
-        probes.record(host_id(3), None);
+        probes.record(host_id(3), 0, None);
         assert_eq!(next_round(&mut schedule, &cluster, &mut probes, false), [host_id(3)]);
         assert_eq!(probes.clock_offsets_ms[&host_id(3)], -90_000);
-        probes.record(host_id(3), answer(0));
+        probes.record(host_id(3), 0, answer(0));
         assert_eq!(next_round(&mut schedule, &cluster, &mut probes, false), []);
         let again = (0..3).flat_map(|_| next_round(&mut schedule, &cluster, &mut probes, true));
         assert_eq!(again.collect::<BTreeSet<_>>().len(), 12);
+    }
+
+    #[test]
+    fn a_witness_cannot_vote_while_it_lacks_what_was_committed_before_its_last_answer() {
+        let (mut schedule, mut probes) = (ProbeSchedule::new(host_id(1)), Probes::default());
+        let cluster = Cluster::with_hosts(2).with_witness(3).with_silent_host(2, 60_000);
+        let mut blamed = |own_revision, revision: Option<u64>| {
+            for host in next_round(&mut schedule, &cluster, &mut probes, false) {
+                let answer = revision.map(|revision| ProbeAnswer {
+                    clock_offset_ms: 0,
+                    refusal: None,
+                    revision,
+                });
+                probes.record(host, own_revision, answer);
+            }
+            Vec::from_iter(probes.refusals.keys().copied())
+        };
+        assert_eq!(blamed(10, Some(9)), []);
+        assert_eq!(blamed(20, Some(10)), [], "it is only late");
+        assert_eq!(blamed(30, Some(19)), [host_id(3)]);
+        assert_eq!(blamed(40, Some(30)), []);
+        assert_eq!(blamed(50, None), []);
+        assert_eq!(blamed(60, Some(30)), [], "it has just returned");
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv, KvError};
+use plasmavmc_core::health::NOT_FOLLOWING;
 use plasmavmc_core::session::{
     HostRights, HostSession, NextHeartbeat, SessionBlocker, SessionInput, SessionStep, StoredSessionState,
     may_have_running_vms,
@@ -226,9 +227,7 @@ fn describe_blocker(obstacle: SessionBlocker) -> String {
         SessionBlocker::Rebooted => {
             "this host was rebooted; waiting to confirm that no other host uses its identity".to_owned()
         }
-        SessionBlocker::ViewStalled => "its copy of the store has stopped following the leader. Check the disk of \
-             its state directory, and that its network passes large packets"
-            .to_owned(),
+        SessionBlocker::ViewStalled => NOT_FOLLOWING.to_owned(),
         SessionBlocker::Occupied(session) => format!(
             "the session is held by instance {0} (epoch {1}), which is not a known earlier boot \
              of this host. If the two hosts have cloned disks, join this one as a new host, with \

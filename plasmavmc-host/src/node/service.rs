@@ -410,6 +410,7 @@ impl Node for NodeService {
             since_revision: self.local.backend.cache.listening_revision(),
             now_ms: plasmavmc_store::clock::wall_ms(),
             session_refusal: member.disk_hang().or(refusal),
+            revision: self.local.backend.read_view(|view| view.revision),
         }))
     }
 }

@@ -17,7 +17,7 @@ use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Problem, Unprotected};
 use plasmavmc_store::{Key, kv_key, peers};
-use plasmavmc_types::VmState;
+use plasmavmc_types::{HostId, VmState};
 
 use super::{reachability, rotate};
 
@@ -41,6 +41,7 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     probed.retain(|address| !has_quorum || witnesses.contains(address));
     let answering = reachability::reachable_members(&local_member.node, &probed).await;
     let commit_latency_ms = local_member.commits.average_ms();
+    let refusing = local_member.health.refusing_members();
     let mut status = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let mut status = status_from_view(view, heartbeat_ages);
         status.members = members(view, heartbeat_ages, &store);
@@ -51,7 +52,14 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
         let leader = status.members.iter().find(|member| member.role == "leader");
         status.leader = leader.map(|member| member.name.clone()).unwrap_or_default();
         status.answered_by = view.host_name(backend.host);
-        add_protection_status(&mut status, scope, view, heartbeat_ages, *backend.voters.borrow());
+        add_protection_status(
+            &mut status,
+            scope,
+            view,
+            heartbeat_ages,
+            *backend.voters.borrow(),
+            &refusing,
+        );
         let voters = status.members.iter().filter(|member| member.role != "learner");
         let voters: Vec<&str> = voters.map(|member| member.name.as_str()).collect();
         status
@@ -141,6 +149,7 @@ fn add_protection_status(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
     voters: usize,
+    refusing: &[HostId],
 ) {
     let coverage = backups::coverage(view, |vm| scope.can_see_vm(view, vm));
     let overdue = backups::overdue_vms(view, plasmavmc_store::clock::wall_ms()).into_iter();
@@ -170,15 +179,18 @@ fn add_protection_status(
     for loss in &mut losses {
         loss.unplaceable.retain(|vm, _| scope.can_see_vm(view, *vm));
     }
-    let is_late = |name: &str| {
-        view.host_named(name)
-            .is_some_and(|host| heartbeat_ages.is_late(host, &view.timings()))
+    // A witness has no heartbeats that could be late, so the calls to it must show that it cannot vote.
+    let is_failing = |member: &ClusterMember| {
+        let host = view.host_named(&member.name);
+        host.is_some_and(|host| {
+            heartbeat_ages.is_late(host, &view.timings()) || (member.is_witness && refusing.contains(&host))
+        })
     };
     let voting = status.members.iter().filter(|member| member.role != "learner");
     let voting: Vec<Voter> = voting
         .map(|member| Voter {
             name: member.name.clone(),
-            is_online: member.is_reachable && !is_late(&member.name),
+            is_online: member.is_reachable && !is_failing(member),
         })
         .collect();
     status.tolerance = Some(tolerance_to_api(
@@ -216,7 +228,7 @@ fn tolerance_to_api(view: &ClusterView, tolerance: FaultTolerance) -> FailureTol
     }
 }
 
-pub fn known_hosts(view: &ClusterView) -> impl Iterator<Item = (&plasmavmc_types::HostId, &HostView)> {
+pub fn known_hosts(view: &ClusterView) -> impl Iterator<Item = (&HostId, &HostView)> {
     view.hosts.iter().filter(|(_, host)| host.record.is_some())
 }
 

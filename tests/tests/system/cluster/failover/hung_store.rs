@@ -1,4 +1,4 @@
-//! The disk below the store hangs on one member, whose server goes on answering.
+//! The store of one member stands still, mostly because its disk hangs, while its server goes on answering.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_tests::failover::{leader, with_watched_cluster};
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
 
@@ -44,14 +45,25 @@ fn on_three_members<F: Future<Output = Result<()>>>(
     with_watched_cluster(build(), last, |cluster, _| test(cluster));
 }
 
-/// Waits until the status on a host has a problem that begins like this, and names the disk.
-async fn until_disk_is_blamed(cluster: &NamespaceCluster, asked: usize, beginning: &str) -> Result<()> {
+const DISK_HANGS: &str = "the disk of its state directory hangs";
+
+/// Waits until the status on a host has a problem that begins like this.
+async fn until_problem(cluster: &NamespaceCluster, asked: usize, beginning: &str) -> Result<()> {
     let client = cluster.client(asked)?;
-    until("the status to name the disk", 3 * SOON, async || {
+    until("the status to name the cause", 3 * SOON, async || {
         let problems = client.status().await?.problems;
-        let mut texts = problems.iter().map(|problem| &problem.text);
-        let is_named = texts.any(|text| text.starts_with(beginning) && text.contains("state directory hangs"));
+        let is_named = problems.iter().any(|problem| problem.text.starts_with(beginning));
         ensure!(is_named, "{problems:?}");
+        Ok(())
+    })
+    .await
+}
+
+async fn until_tolerance(cluster: &NamespaceCluster, verdict: Verdict) -> Result<()> {
+    let client = cluster.client(0)?;
+    until("the failure tolerance to change", 3 * SOON, async || {
+        let tolerance = client.status().await?.tolerance.unwrap_or_default();
+        ensure!(tolerance.verdict() == verdict, "{tolerance:?}");
         Ok(())
     })
     .await
@@ -72,7 +84,7 @@ fn a_leader_gives_way_and_says_why() {
         report_elapsed("another member leads", began);
         until("the old leader to name its disk", SOON, async || {
             let warnings = cluster.client(leads)?.status().await?.warnings;
-            let is_named = warnings.iter().any(|it| it.contains("state directory hangs"));
+            let is_named = warnings.iter().any(|it| it.contains(DISK_HANGS));
             ensure!(is_named, "{warnings:?}");
             Ok(())
         })
@@ -89,14 +101,35 @@ fn a_leader_gives_way_and_says_why() {
 fn a_witness_that_cannot_vote_is_a_problem() {
     on_three_members(&["--witness"], |cluster| async move {
         let _hung = HungStore::on(&cluster, 2)?;
-        until_disk_is_blamed(&cluster, 0, "witness h3 is running, but cannot vote").await
+        until_problem(
+            &cluster,
+            0,
+            &format!("witness h3 is running, but cannot vote: {DISK_HANGS}"),
+        )
+        .await?;
+        until_tolerance(&cluster, Verdict::VotersOffline).await
     });
 }
 
 mod slow {
-    use plasmavmc_tests::failover::until_failed_over;
+    use plasmavmc_tests::failover::{force_leader, until_failed_over};
 
     use super::*;
+
+    #[test]
+    fn a_witness_that_the_leader_cannot_reach_does_not_count_until_it_has_caught_up() {
+        on_three_members(&["--witness"], |cluster| async move {
+            force_leader(&cluster, 1).await?;
+            until_tolerance(&cluster, Verdict::Tolerant).await?;
+            // The first host, whose status is read, goes on reaching the witness.
+            cluster.lab().cut_one_way(1, 2)?;
+            let beginning = "witness h3 is running, but cannot vote: its copy of the store has stopped following";
+            until_problem(&cluster, 0, beginning).await?;
+            until_tolerance(&cluster, Verdict::VotersOffline).await?;
+            cluster.lab().heal_network()?;
+            until_tolerance(&cluster, Verdict::Tolerant).await
+        });
+    }
 
     #[test]
     fn a_host_that_cannot_follow_the_leader_is_fenced_and_returns_with_its_disk() {
@@ -108,8 +141,9 @@ mod slow {
             let moved = until_failed_over(&cluster, leads, &vm, 4 * SOON).await?;
             let took = report_elapsed("its VM runs elsewhere", began);
             ensure!(took.as_secs() >= 30, "a short stall must restart no VM: {took:?}");
-            let beginning = format!("host {} is running, but cannot manage VMs", cluster.host_name(victim));
-            until_disk_is_blamed(&cluster, leads, &beginning).await?;
+            let name = cluster.host_name(victim);
+            let beginning = format!("host {name} is running, but cannot manage VMs: {DISK_HANGS}");
+            until_problem(&cluster, leads, &beginning).await?;
             drop(hung);
             cluster.until_formed(victim, 3).await?;
             until("the old QEMU to be killed", SOON, async || {
