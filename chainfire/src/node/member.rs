@@ -254,11 +254,7 @@ impl Member {
 
     /// The leader's id and address, if one is known.
     pub fn leader(&self) -> Option<(MemberId, String)> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let id = metrics.current_leader?;
-        let peer = metrics.membership_config.membership().get_node(&id)?;
-        Some((id, peer.address.clone()))
+        crate::raft::known_leader(&self.raft).filter(|(_, address)| !address.is_empty())
     }
 
     /// Waits until the member stops unexpectedly, and returns the reason.

@@ -7,8 +7,8 @@ use super::timing::RaftTiming;
 use crate::disk::DiskMonitor;
 use crate::log::SyncGate;
 
-/// A leader answers no write before its own disk has it. If it gives way after this many of its leases, the next leader
-/// is elected before hosts freeze their VMs.
+/// A leader answers no write before its own disk has it. It gives way after this many of its leases, which leaves
+/// time for an election before the leases of the hosts end.
 const SLOW_SYNC_LEASES: u32 = 2;
 
 /// Why another member should lead.

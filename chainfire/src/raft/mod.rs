@@ -58,8 +58,8 @@ async fn wait_to_retry(raft: &Raft, tried: Option<MemberId>, reason: String, dea
     }
 }
 
-/// The leader that a member knows of, and its address.
-fn known_leader(raft: &Raft) -> Option<(MemberId, String)> {
+/// The leader that a member knows of, and its address. That is empty while the membership here lacks the leader.
+pub fn known_leader(raft: &Raft) -> Option<(MemberId, String)> {
     let status = raft.metrics();
     let status = status.borrow_watched();
     let id = status.current_leader?;
