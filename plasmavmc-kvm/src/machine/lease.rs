@@ -21,7 +21,7 @@ use super::context::{GuestChannels, query_status};
 use super::dispatch::{OptionalFuture, ReplySender, send_reply};
 use super::handle::ActionOutput;
 use super::task::{MachineTask, MonitorState};
-use super::{QemuPhase, timeouts};
+use super::{MachineAction, MachineState, QemuPhase, timeouts};
 use crate::qmp::{Qmp, QmpError};
 
 /// For the guest agent to set the clock. This is best effort.
@@ -43,8 +43,10 @@ pub(super) async fn poll_thaw(thaw: &mut Option<PendingThaw>) -> Result<QemuRunS
 
 impl MachineTask {
     pub(super) fn freeze(&mut self, reply_to: ReplySender) {
-        let phase = self.state.borrow().phase;
-        let executes = matches!(phase, QemuPhase::Running | QemuPhase::Stopping | QemuPhase::Rebooting);
+        let MachineState { phase, action, .. } = *self.state.borrow();
+        // With the mark, the thaw would undo a pause that is under way.
+        let executes = matches!(phase, QemuPhase::Running | QemuPhase::Stopping | QemuPhase::Rebooting)
+            && action != Some(MachineAction::Pause);
         if let MonitorState::Connected(connection) = &self.monitor
             && executes
         {

@@ -29,6 +29,25 @@ fn a_thaw_waits_for_a_change_of_replicas() {
 }
 
 #[test]
+fn a_thaw_does_not_undo_a_pause_that_was_under_way() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("meets", "", |_| {})?).await?;
+        machine.cont().await?;
+        let changing = machine.inhibit_user_pause().await;
+        let freeze = async {
+            until(&machine, "pausing", SOON, |state| state.action.is_some()).await;
+            let frozen = machine.freeze().await;
+            drop(changing);
+            frozen
+        };
+        tokio::try_join!(machine.pause(), freeze)?;
+        machine.thaw().await?;
+        assert_eq!(machine.state().borrow().phase, QemuPhase::Paused(PauseCause::Requested));
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_thaw_does_not_end_a_later_freeze() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("twice", "", |_| {})?).await?;
