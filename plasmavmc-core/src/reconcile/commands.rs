@@ -118,6 +118,10 @@ fn begin_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option
     }
     match admission_verdict(kind, state) {
         _ if kind == OperationKind::Pause && is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
+        AdmissionVerdict::AlreadyDone(_) if is_run_state_in_doubt(placed, kind) => {
+            let message = "QEMU is not responding: wait, or force-stop the VM";
+            Some(fail_command(placed, operation, Reason::NotPossibleNow.error(message)))
+        }
         AdmissionVerdict::AlreadyDone(step) => Some(finish_command(placed, operation, step)),
         AdmissionVerdict::Refused(reason, what_to_do) => {
             let name = &placed.record.value.spec().name;
@@ -207,6 +211,7 @@ fn advance_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
             Some(fail_command(placed, operation, error))
         }
         OperationKind::Pause if is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
+        _ if is_run_state_in_doubt(placed, kind) => None,
         OperationKind::Pause if placed.local_state() == VmState::Paused => {
             Some(finish_command(placed, operation, "paused"))
         }
@@ -219,6 +224,13 @@ fn advance_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
         // Idempotent commands are executed again.
         _ => None,
     }
+}
+
+/// A QEMU that does not respond may still execute an earlier pause or resume, so a new one cannot count as done.
+fn is_run_state_in_doubt(placed: &PlacedVm<'_>, kind: OperationKind) -> bool {
+    let machine = placed.live_machine();
+    matches!(kind, OperationKind::Pause | OperationKind::Resume)
+        && machine.is_some_and(|machine| machine.observed == MachinePhase::Unreachable)
 }
 
 /// Such a guest only looks paused: the keeper resumes it as soon as the failed replica is detached.

@@ -29,7 +29,7 @@ use plasmavmc_types::{
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView, revision_of};
-use crate::vms::conditions::no_space_reason;
+use crate::vms::conditions::{self, no_space_reason};
 use crate::vms::visible::VisibleVm;
 
 /// The most open operations that one VM may have. This limits clients that are stuck in a retry loop.
@@ -166,10 +166,16 @@ fn decide_admission(
     let may_resume = vm
         .current_status()
         .is_some_and(|status| no_space_reason(&status.value).is_some() || has_io_error(&status.value));
+    let is_silent = vm
+        .current_status()
+        .is_some_and(|status| conditions::has(&status.value, conditions::MONITOR_UNRESPONSIVE));
     let verdict = match kind {
         OperationKind::Delete if !force_delete => delete_verdict(visible.state),
         // The host must record or refuse this pause, or the VM would resume by itself.
         OperationKind::Pause if may_resume && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
+        // Only the host can tell whether its QEMU has executed an earlier one that it has not answered.
+        OperationKind::Pause if is_silent && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
+        OperationKind::Resume if is_silent && visible.state == VmState::Running => AdmissionVerdict::Allowed,
         OperationKind::Migrate if visible.state == VmState::Paused && !migrates_paused(vm) => {
             AdmissionVerdict::Refused(
                 Reason::VmPaused,

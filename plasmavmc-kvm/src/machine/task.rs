@@ -370,9 +370,9 @@ impl MachineTask {
             state.phase = next_phase(state.phase, &PhaseEvent::ActionFinished(action, state.qemu.clone()));
             state.action = None;
         });
-        // QEMU may still execute a `stop` that it has not answered. Until it responds again, the guest must not count as
-        // running, or the caller would forget why it has asked.
-        if let (MachineAction::Pause, Err(MachineError::Qmp(error))) = (action, &outcome.result)
+        // QEMU may still execute a `stop` or `cont` that it has not answered. Until it responds again, nobody may rely on
+        // the state from before: a host would forget why it has paused the guest.
+        if let (MachineAction::Pause | MachineAction::Resume, Err(MachineError::Qmp(error))) = (action, &outcome.result)
             && !matches!(error, QmpError::Refused { .. })
         {
             self.handle_monitor_loss(&error.to_string());

@@ -120,6 +120,16 @@ fn a_pause_that_takes_effect_after_the_space_has_returned_is_undone() {
 }
 
 #[test]
+fn a_pause_does_not_count_as_done_while_an_unanswered_resume_may_take_effect() {
+    let waits = ReconcileFixture::running().local(short).written("report running");
+    let waits = waits.seen(ASKED).written("report paused");
+    let silent = waits.local(|local| local.machine.as_mut().unwrap().observed = MachinePhase::Unreachable);
+    let silent = silent.written("report paused");
+    let asked = silent.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
+    assert_eq!(asked.written("fail").operation(1), "NOT_POSSIBLE_NOW");
+}
+
+#[test]
 fn a_freeze_does_not_undo_the_pause_of_a_client() {
     let halted = halted(ReconcileFixture::running()).written("report paused");
     let asked = halted.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));

@@ -105,6 +105,25 @@ fn running() -> Cluster {
         .with_vm_state(1, ObservedState::Running)
 }
 
+#[test]
+fn a_pause_or_resume_is_done_at_once_only_while_qemu_responds() {
+    let paused = ObservedState::Paused {
+        cause: PauseCause::Requested,
+    };
+    for (state, kind) in [
+        (paused, OperationKind::Pause),
+        (ObservedState::Running, OperationKind::Resume),
+    ] {
+        let responds = running().with_vm_state(1, state.clone());
+        assert_eq!(admitted(&responds, kind).state, OperationState::Done);
+        let silent = responds.with_vm_status(1, |fields| {
+            (fields.state, fields.process) = (state, Some(crate::samples::qemu_process()));
+            conditions::set(&mut fields.conditions, conditions::MONITOR_UNRESPONSIVE, "silent");
+        });
+        assert_eq!(admitted(&silent, kind).state, OperationState::Pending);
+    }
+}
+
 fn stopped() -> Cluster {
     Cluster::with_hosts(1)
         .with_vm(1)
