@@ -15,9 +15,36 @@ use crate::vms::devices::{DeviceChange, SpecDiff};
 const NO_RESYNC_WARNING: &str =
     "While the guest keeps this disk, a replica that falls out of sync cannot resync: restart the VM soon";
 
+const EJECTS_OFTEN: &str = "the guest keeps ejecting devices, so they are plugged in again less and less often, at least once in about an hour";
+
 /// Each failure doubles the time until a guest is asked again to release a device, up to about an hour.
 const FIRST_REMINDER_MS: u64 = 15_000;
 const MAX_DOUBLINGS: u32 = 8;
+
+/// So many ejected devices are plugged in again at once. The later ones wait like reminders.
+const FREE_EJECTIONS: u32 = 3;
+
+/// How often a guest has got an ejected device back. Each time interrupts merges and resyncs of its disks, and delays
+/// the changes of its users, so a guest must not be able to have that done without end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Ejections {
+    count: u32,
+    last_at_ms: u64,
+}
+
+impl Ejections {
+    /// Counts one more. Those that were long ago are forgotten.
+    pub fn record(&mut self, now_ms: u64) {
+        let is_recent = now_ms.abs_diff(self.last_at_ms) < 2 * (FIRST_REMINDER_MS << MAX_DOUBLINGS);
+        self.count = if is_recent { self.count.saturating_add(1) } else { 1 };
+        self.last_at_ms = now_ms;
+    }
+
+    fn must_wait(self, now_ms: u64) -> bool {
+        let doublings = self.count.checked_sub(FREE_EJECTIONS);
+        doublings.is_some_and(|it| now_ms.abs_diff(self.last_at_ms) < FIRST_REMINDER_MS << it.min(MAX_DOUBLINGS))
+    }
+}
 
 /// The next change.
 pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
@@ -98,6 +125,7 @@ pub(super) fn retried_changes_message(placed: &PlacedVm<'_>, machine: &ObservedM
     let retried: Vec<&str> = open
         .filter(|failed| failed.is_retried)
         .map(|failed| failed.reason.as_str())
+        .chain(holds_back_devices(placed, machine).then_some(EJECTS_OFTEN))
         .collect();
     (!retried.is_empty()).then(|| retried.join("; "))
 }
@@ -158,7 +186,14 @@ fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDif
     // A move or a restore goes on with the block nodes of a released disk.
     let stored = &placed.context.vm.stored;
     let is_copying = stored.disk_move().is_some() || stored.live_restore().is_some();
-    for name in machine.released_devices.iter().filter(|_| !is_copying) {
+    let must_wait = is_copying || holds_back_devices(placed, machine);
+    for name in &machine.released_devices {
+        if must_wait {
+            // Limits belong to the device, so QEMU would refuse them.
+            let limit = DeviceChange::LimitDisk(name.clone());
+            difference.live.retain(|other| *other != limit);
+            continue;
+        }
         let is_wanted = |disk: &Disk| {
             desired
                 .disks
@@ -176,6 +211,11 @@ fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDif
         difference.live.insert(0, change);
     }
     Some(difference)
+}
+
+/// Whether the guest has ejected a device, and does not get it back yet.
+pub(super) fn holds_back_devices(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+    !machine.released_devices.is_empty() && placed.context.local.ejections.must_wait(placed.now_ms())
 }
 
 /// The changes of the current generation that could not be made.

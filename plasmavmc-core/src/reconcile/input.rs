@@ -200,6 +200,8 @@ pub struct LocalVmState {
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
     /// The device changes of a generation that could not be made.
     pub failed_changes: Option<(Generation, Vec<FailedDeviceChange>)>,
+    /// The ejected devices that this process has plugged in again since it launched or adopted the machine.
+    pub ejections: super::Ejections,
     /// The operation that this process has claimed and not begun to execute. Set when the transaction is sent.
     pub claimed_command: Option<OperationId>,
     /// The outcome of the last command, until the view shows that the operation has ended.
@@ -241,6 +243,7 @@ impl LocalVmState {
             disk_space: VmSpaceStatus::Unknown,
             volumes: None,
             failed_changes: None,
+            ejections: super::Ejections::default(),
             claimed_command: None,
             outcome: None,
             stopped_for_shutdown: None,

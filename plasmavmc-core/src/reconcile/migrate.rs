@@ -25,7 +25,7 @@ use plasmavmc_types::{
 use super::context::{PlacedVm, VmContext};
 use super::input::{MachineActivity, MachinePhase, MemoryTransferState, ObservedMachine};
 use super::start::{MIN_LEASE_TO_START_MS, retry_soon};
-use super::{HostAction, HostWrite, WriteKind, commands};
+use super::{HostAction, HostWrite, WriteKind, commands, devices};
 use crate::migration::{abort, delete_record, require_same_sessions};
 use crate::replicas::migration::{record_after_migration, replica_move};
 use crate::replicas::record::have_same_files;
@@ -301,6 +301,10 @@ impl<'a> MigrationContext<'a> {
             .is_some_and(|running| !self.is_spec_compatible(running, desired))
         {
             return Some("the VM has pending disk changes: try again, or restart it first");
+        }
+        // The destination would not know that the guest lacks it.
+        if devices::holds_back_devices(placed, machine) {
+            return Some("the guest has ejected a device: try again when it is plugged in again, or restart the VM");
         }
         match machine.observed {
             MachinePhase::Running => None,

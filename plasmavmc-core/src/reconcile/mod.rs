@@ -45,7 +45,7 @@ mod report;
 mod start;
 
 pub use action::{AgentCheck, CommandRequest, HostAction, HostWrite, KillReason, LifecycleCommand, WriteKind};
-pub use devices::merge_failed_changes;
+pub use devices::{Ejections, merge_failed_changes};
 pub use freeze::FREEZE_EARLY_MS;
 pub use host_shutdown::ShutdownRequest;
 pub use input::{

@@ -133,6 +133,38 @@ fn a_released_disk_that_is_wanted_is_reconnected_and_any_other_device_is_removed
 }
 
 #[test]
+fn a_guest_that_keeps_ejecting_a_disk_waits_longer_each_time_and_delays_no_other_change() {
+    let card = Nic::new(name("net0"), MacAddress::in_qemu_range([1; 3]), NicNetwork::User);
+    let with_devices = has_it(wants(running(), |fields| {
+        fields.disks = vec![disk("root"), disk("data")];
+        fields.nics = vec![card];
+    }));
+    let ejected = |times| {
+        with_devices.clone().local(|local| {
+            local.machine.as_mut().unwrap().released_devices = [name("data")].into();
+            (0..times).for_each(|_| local.ejections.record(NOW_MS));
+        })
+    };
+    let reconnects = "ReconnectDisk(ShortName(\"data\"))";
+    ejected(2).check(reconnects);
+    for (times, wait_ms) in [(3, 15_000), (4, 30_000), (99, 3_840_000)] {
+        let waits = ejected(times).at(NOW_MS + wait_ms - 1).written("report running");
+        assert!(waits.has_condition(crate::vms::conditions::CHANGE_RETRIED));
+        waits.check("nothing");
+        waits.at(NOW_MS + wait_ms).written("report running").check(reconnects);
+    }
+    let next_day = NOW_MS + 86_400_000;
+    let forgiven = ejected(99).at(next_day).local(|local| local.ejections.record(next_day));
+    forgiven.check(reconnects);
+    let limited = wants(ejected(3).written("report running"), |fields| {
+        fields.disks[1].iops = std::num::NonZeroU32::new(100)
+    });
+    assert!(!matches!(limited.step(), Some(HostAction::ChangeDevice { .. })));
+    let revoked = wants(ejected(3).written("report running"), |fields| fields.nics.clear());
+    revoked.check("RemoveNic(ShortName(\"net0\"))");
+}
+
+#[test]
 fn what_waits_for_the_next_start_is_told() {
     let bigger = wants(running(), |fields| fields.memory_mb = 2048).written("report running");
     bigger.check("nothing");

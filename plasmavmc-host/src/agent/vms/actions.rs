@@ -200,6 +200,7 @@ impl VmManager {
         let entry = self.entries.entry(vm).or_default();
         entry.claimed = None;
         (entry.launch_failed, entry.failed_changes) = (None, None);
+        entry.ejections = Default::default();
         entry.locations = locations;
         entry.size = resource_usage(&start.spec);
         entry.starts_paused = start.spec.start_paused;

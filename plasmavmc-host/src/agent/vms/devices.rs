@@ -43,10 +43,15 @@ impl VmManager {
             return;
         };
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
-        self.entries.entry(vm).or_default().locations = locations;
+        let entry = self.entries.entry(vm).or_default();
+        entry.locations = locations;
         // A reminder would cancel the last step of a resync, or wait for a seal. A later pass sends it.
         if is_reminder && machine.is_busy() {
             return;
+        }
+        let mut failed = entry.failed_changes.iter().flat_map(|(_, failed)| failed);
+        if is_about_released_device(&machine, change) && failed.all(|failed| failed.change != *change) {
+            entry.ejections.record(wall_ms());
         }
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let (change, keepers) = (change.clone(), self.deps.keepers.clone());
@@ -84,6 +89,15 @@ impl VmManager {
             true => self.back_off(vm),
             false => entry.failures = 0,
         }
+    }
+}
+
+fn is_about_released_device(machine: &Machine, change: &DeviceChange) -> bool {
+    match change {
+        DeviceChange::ReconnectDisk(name) | DeviceChange::RemoveDisk(name) | DeviceChange::RemoveNic(name) => {
+            machine.state().borrow().released_devices.contains(name)
+        }
+        _ => false,
     }
 }
 

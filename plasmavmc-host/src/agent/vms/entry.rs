@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::disk_space::VmSpaceStatus;
 use plasmavmc_core::reconcile::{
-    CommandOutcome, FailedDeviceChange, LaunchFailure, LeaseActivity, LocalVmState, MachineActivity, MachinePhase,
-    MemoryTransferState, MonitorSilence, ObservedMachine,
+    CommandOutcome, Ejections, FailedDeviceChange, LaunchFailure, LeaseActivity, LocalVmState, MachineActivity,
+    MachinePhase, MemoryTransferState, MonitorSilence, ObservedMachine,
 };
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor};
 use plasmavmc_disks::replicas::QemuPresence;
@@ -93,6 +93,7 @@ pub struct VmEntry {
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
     /// The device changes of a generation that could not be made.
     pub failed_changes: Option<(Generation, Vec<FailedDeviceChange>)>,
+    pub ejections: Ejections,
     pub accepted_operation: Option<OperationId>,
     pub outcome: Option<CommandOutcome>,
     pub incoming_attempt: Option<AttemptId>,
@@ -145,6 +146,7 @@ impl VmEntry {
             disk_space,
             volumes: self.volumes.clone(),
             failed_changes: self.failed_changes.clone(),
+            ejections: self.ejections,
             claimed_command: self.accepted_operation,
             outcome: self.outcome.clone(),
             stopped_for_shutdown: None,

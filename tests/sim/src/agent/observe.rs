@@ -162,6 +162,7 @@ impl World {
             disk_space: self.disk_space_status(site, vm, view),
             volumes: entry.volumes.clone(),
             failed_changes: None,
+            ejections: Default::default(),
             claimed_command: entry.accepted_operation,
             outcome: entry.outcome.clone(),
             stopped_for_shutdown: self.sites[site].shutdown_requests.get(&vm).copied(),

@@ -482,9 +482,13 @@ mod slow {
             let id = client.create_running(request).await?.id;
             let vm = until_protected(&client, &id).await?;
             let eject = r#"put db before
-                for round in 1 2; do
+                for round in 1 2 3 4 5; do
                     guest db 'at=$(readlink -f /sys/block/vda/device/..); at=${at##*/}
                         slot=$(grep -l "^${at%.*}" /sys/bus/pci/slots/*/address); echo 0 >${slot%/*}/power'
+                    if ((round == 5)); then
+                        soon says 'keeps ejecting devices' plasmavmc vm get db
+                        grep 'has ejected a device' <(plasmavmc vm migrate db 2>&1)
+                    fi
                     has db before
                 done
                 put db after 1"#;
