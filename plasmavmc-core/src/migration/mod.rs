@@ -140,15 +140,18 @@ impl<'a> MigrationPlanner<'a> {
         })
     }
 
-    /// Makes the same checks as for a client.
-    /// A VM that reads a damaged replica and can migrate to an intact one, with its host.
+    /// A VM that reads a damaged replica and can migrate to an intact one, with its host. Only the failure of such a
+    /// migration delays the next one.
     pub fn escape_from_damage(&self, now_ms: u64) -> Option<(PlannedMigration<'a>, HostId)> {
         const RETRY_AFTER_MS: u64 = 300_000;
         let view = self.view;
         active_vms(view).find_map(|(vm, record, from)| {
             let id = record.id();
             let hosts = crate::replicas::damage::intact_destinations(&ReplicaSet::for_vm(view, id)?);
-            let is_recent = |it: &Operation| it.vm() == Some(id) && now_ms.abs_diff(it.updated_at_ms) < RETRY_AFTER_MS;
+            let is_recent = |it: &Operation| {
+                let is_escape = it.requester.as_ref().is_some_and(|it| it.name == DAMAGE_REQUESTER);
+                is_escape && it.vm() == Some(id) && now_ms.abs_diff(it.updated_at_ms) < RETRY_AFTER_MS
+            };
             // An operation that waits for a scrub shows its result first.
             let may_begin = || {
                 crate::snapshots::disk_operations(view, id).next().is_none()
@@ -162,6 +165,7 @@ impl<'a> MigrationPlanner<'a> {
         })
     }
 
+    /// Makes the same checks as for a client.
     fn plan_migration(
         &self,
         vm: &VmView,
@@ -243,6 +247,9 @@ fn active_vms(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, H
     let vms = view.vms.values().filter(may_run);
     vms.filter_map(|vm| Some((vm, &vm.record.as_ref()?.value, vm.host()?)))
 }
+
+/// The requester of a migration that leaves a damaged replica.
+pub(crate) const DAMAGE_REQUESTER: &str = "a damaged replica";
 
 /// The migrations that have failed or were cancelled.
 fn aborted_migrations(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {

@@ -9,7 +9,7 @@ use plasmavmc_types::{
 use super::{ControlAction, ControlActionKind, ControlPlanner, should_run};
 use crate::migration::balance::{HOUR_MS, vms_in_backoff};
 use crate::migration::drain::parallelism;
-use crate::migration::{MigrationPlanner, PlannedMigration, abort, sends_disks};
+use crate::migration::{DAMAGE_REQUESTER, MigrationPlanner, PlannedMigration, abort, sends_disks};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{HostView, VmView};
@@ -66,12 +66,7 @@ impl ControlPlanner<'_> {
     fn next_escape_action(&self, planner: &MigrationPlanner<'_>) -> Option<ControlAction> {
         let (planned, from) = planner.escape_from_damage(self.now_ms)?;
         let why = format!("its replica on {} is damaged", self.view.host_name(from));
-        Some(self.migration_action(
-            ControlActionKind::Replicas,
-            planned,
-            &why,
-            "a damaged replica".to_owned(),
-        ))
+        Some(self.migration_action(ControlActionKind::Replicas, planned, &why, DAMAGE_REQUESTER.to_owned()))
     }
 
     /// Spreads the moves evenly over the hour, and waits while anything else migrates. A drill may have emptied a host.

@@ -438,6 +438,35 @@ fn a_damaged_replica_protects_nothing_and_is_no_destination_of_a_migration() {
 }
 
 #[test]
+fn a_running_vm_leaves_its_damaged_replica_unless_just_that_has_failed_a_moment_ago() {
+    let mut damaged = with_replica(ReplicaState::InSync);
+    let report = plasmavmc_types::ScrubReport {
+        replica: Some(copies(&mut damaged).replicas[&host_id(1)].id),
+        is_unreadable: true,
+        ..Default::default()
+    };
+    crate::snapshots::tests::change(&mut damaged, 1, |points| points.scrubs = [(host_id(1), report)].into());
+    let escape = |cluster: &Cluster| {
+        let mut puts = plan_of(cluster).into_iter().flat_map(|action| action.change.puts);
+        puts.find_map(|put| match put {
+            Entry::Operation(_, it) if !it.is_finished() => Some(it),
+            _ => None,
+        })
+    };
+    let failed = |requester| {
+        damaged
+            .clone()
+            .with_custom_operation(1, 1, OperationKind::Migrate, |it| {
+                (it.state, it.requester) = (OperationState::Cancelled, requester);
+            })
+    };
+    let first = escape(&damaged).unwrap();
+    assert_eq!(first.lifecycle_kind(), Some(OperationKind::Migrate));
+    assert!(escape(&failed(None)).is_some(), "a client's migration has failed");
+    assert_eq!(escape(&failed(first.requester)), None);
+}
+
+#[test]
 fn a_stopped_vm_leaves_its_damaged_replica_if_the_host_of_an_intact_one_may_take_it() {
     for (damaged, mode, host) in [
         (&[1][..], HostMode::Active, 3),
