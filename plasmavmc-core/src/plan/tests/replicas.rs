@@ -42,6 +42,21 @@ fn copies(cluster: &mut Cluster) -> &mut ReplicaRecord {
     &mut vm.replicas.as_mut().unwrap().value
 }
 
+/// The scrubs on these hosts could not open their replicas.
+fn with_unreadable(mut cluster: Cluster, hosts: &[u32]) -> Cluster {
+    let replicas = copies(&mut cluster).replicas.clone();
+    let reports = hosts.iter().map(|host| {
+        let report = plasmavmc_types::ScrubReport {
+            replica: Some(replicas[&host_id(*host)].id),
+            is_unreadable: true,
+            ..Default::default()
+        };
+        (host_id(*host), report)
+    });
+    crate::snapshots::tests::change(&mut cluster, 1, |points| points.scrubs = reports.collect());
+    cluster
+}
+
 /// The third host has a copy, too. Placement alone would prefer the second one.
 fn with_replica(state: ReplicaState) -> Cluster {
     let mut cluster = alone();
@@ -414,13 +429,7 @@ fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
 #[test]
 fn a_damaged_replica_protects_nothing_and_is_no_destination_of_a_migration() {
     use crate::migration::{MigrationRequest, prepare_record};
-    let mut cluster = with_replica(ReplicaState::InSync);
-    let report = plasmavmc_types::ScrubReport {
-        replica: Some(copies(&mut cluster).replicas[&host_id(3)].id),
-        is_unreadable: true,
-        ..Default::default()
-    };
-    crate::snapshots::tests::change(&mut cluster, 1, |points| points.scrubs = [(host_id(3), report)].into());
+    let cluster = with_unreadable(with_replica(ReplicaState::InSync), &[3]);
     assert_eq!(unprotected_vms(&cluster.view, 3).len(), 1);
     let fate = simulate_failure(&cluster.view, &cluster.heard, &[host_id(1)], (3, 2));
     assert!(matches!(fate[..], [(_, FailoverOutcome::Waits(_))]), "{fate:?}");
@@ -439,13 +448,7 @@ fn a_damaged_replica_protects_nothing_and_is_no_destination_of_a_migration() {
 
 #[test]
 fn a_running_vm_leaves_its_damaged_replica_unless_just_that_has_failed_a_moment_ago() {
-    let mut damaged = with_replica(ReplicaState::InSync);
-    let report = plasmavmc_types::ScrubReport {
-        replica: Some(copies(&mut damaged).replicas[&host_id(1)].id),
-        is_unreadable: true,
-        ..Default::default()
-    };
-    crate::snapshots::tests::change(&mut damaged, 1, |points| points.scrubs = [(host_id(1), report)].into());
+    let damaged = with_unreadable(with_replica(ReplicaState::InSync), &[1]);
     let escape = |cluster: &Cluster| {
         let mut puts = plan_of(cluster).into_iter().flat_map(|action| action.change.puts);
         puts.find_map(|put| match put {
@@ -453,17 +456,22 @@ fn a_running_vm_leaves_its_damaged_replica_unless_just_that_has_failed_a_moment_
             _ => None,
         })
     };
-    let failed = |requester| {
+    let failed = |requester, seconds_ago: u64| {
         damaged
             .clone()
             .with_custom_operation(1, 1, OperationKind::Migrate, |it| {
                 (it.state, it.requester) = (OperationState::Cancelled, requester);
+                it.updated_at_ms = NOW_MS - seconds_ago * 1000;
             })
     };
     let first = escape(&damaged).unwrap();
     assert_eq!(first.lifecycle_kind(), Some(OperationKind::Migrate));
-    assert!(escape(&failed(None)).is_some(), "a client's migration has failed");
-    assert_eq!(escape(&failed(first.requester)), None);
+    assert!(escape(&failed(None, 0)).is_some(), "a client's migration has failed");
+    assert_eq!(escape(&failed(first.requester.clone(), 299)), None);
+    assert!(
+        escape(&failed(first.requester, 300)).is_some(),
+        "it is never tried again"
+    );
 }
 
 #[test]
@@ -584,14 +592,7 @@ fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
         needs_rebuild(&set, host_id(3))
     }
     for (damaged, expected) in [(&[][..], false), (&[3], true), (&[1, 3], false)] {
-        let mut cluster = with_replica(ReplicaState::Syncing);
-        let report = plasmavmc_types::ScrubReport {
-            replica: Some(copies(&mut cluster).replicas[&host_id(3)].id),
-            is_unreadable: true,
-            ..Default::default()
-        };
-        let reports = damaged.iter().map(|host| (host_id(*host), report.clone()));
-        crate::snapshots::tests::change(&mut cluster, 1, |points| points.scrubs = reports.collect());
+        let mut cluster = with_unreadable(with_replica(ReplicaState::Syncing), damaged);
         assert_eq!(is_needed(&cluster), expected, "{damaged:?}");
         let (write, revision) = (
             record_rebuild(&cluster.view, vm_id(1), host_id(3), 1),
