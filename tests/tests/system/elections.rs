@@ -64,6 +64,35 @@ async fn elected_on_slow_disks(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// While every quorum needs a slow disk, an election would stop the writes and make none of them faster.
+async fn slow_leader_gives_way_to_a_fast_quorum(lab: &Lab) -> Result<()> {
+    // Such a sync counts as slow, but not as one that hangs.
+    let slow = ("CHAINFIRE_FAULT_LOG_DELAY_MS".to_owned(), "1100".to_owned());
+    let mut fleet = StoreCluster::bootstrap(lab, 3, vec![slow]).await?;
+    fleet.set_env(Vec::new());
+    let leader = fleet.leader().await.context("a leader")?;
+    let client = fleet.admin_client(leader)?;
+    let (key, value) = (Key::from("/key"), Value::from(vec![7]));
+    let put = async || client.put(&key, &value).await.map_err(|error| format!("{error:?}"));
+    let speed_up = |host| {
+        fleet.kill(host);
+        fleet.restart(host)
+    };
+
+    speed_up((leader + 1) % 3)?;
+    for _ in 0..10 {
+        until("a write", ELECTED_TIMEOUT, &put).await?;
+        ensure!(fleet.leader().await == Some(leader), "it gave way to one fast member");
+    }
+
+    speed_up((leader + 2) % 3)?;
+    let has_given_way = async || match fleet.leader().await {
+        Some(other) if other != leader => Ok(()),
+        _ => Err(format!("it still leads, and a write says {:?}", put().await)),
+    };
+    until("a fast leader", ELECTED_TIMEOUT, has_given_way).await
+}
+
 /// What the network cards of a member's host have received.
 fn received_bytes(fleet: &StoreCluster<'_>, host: usize) -> Result<usize> {
     let table = std::fs::read_to_string(format!("/proc/{}/net/dev", fleet.process(host)?.pid()))?;
@@ -114,5 +143,11 @@ mod slow {
     fn a_leader_is_elected_though_each_vote_takes_long_to_be_kept() {
         let lab = Lab::with_hosts(3).unwrap();
         lab.run_with(|| elected_on_slow_disks(&lab)).unwrap();
+    }
+
+    #[test]
+    fn a_leader_with_a_slow_disk_gives_way_only_if_the_fast_members_are_a_quorum() {
+        let lab = Lab::with_hosts(3).unwrap();
+        lab.run_with(|| slow_leader_gives_way_to_a_fast_quorum(&lab)).unwrap();
     }
 }

@@ -69,6 +69,11 @@ impl<'lab> StoreCluster<'lab> {
         Ok(fleet)
     }
 
+    /// Applies to the members that start from now on.
+    pub fn set_env(&mut self, env: MemberEnv) {
+        self.env = env;
+    }
+
     pub fn lab(&self) -> &'lab Lab {
         self.lab
     }
