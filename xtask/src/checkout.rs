@@ -98,7 +98,7 @@ impl Checkout {
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
             let starts_with = |prefix: &str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
-            if starts_with("CARGO_PKG_") || starts_with("CARGO_MANIFEST_") {
+            if starts_with("CARGO_PKG_") || starts_with("CARGO_MANIFEST_") || name == "OUT_DIR" {
                 command.env_remove(name);
             }
         }
@@ -113,12 +113,14 @@ mod tests {
 
     #[test]
     fn cargo_does_not_inherit_the_description_of_this_package() {
-        assert!(std::env::var_os("CARGO_PKG_NAME").is_some());
         let (root, target) = ("/".into(), "/target".into());
         let output = Checkout { root, target }.build_tool_command("env").output().unwrap();
         let variables = String::from_utf8_lossy(&output.stdout);
         assert!(variables.contains("PATH="), "{variables}");
-        assert!(!variables.contains("CARGO_PKG_NAME=") && !variables.contains("CARGO_MANIFEST_DIR="));
+        for name in ["CARGO_PKG_NAME", "CARGO_MANIFEST_DIR", "OUT_DIR"] {
+            assert!(std::env::var_os(name).is_some(), "{name}");
+            assert!(!variables.contains(&format!("{name}=")), "{name}");
+        }
     }
 
     #[test]
