@@ -82,9 +82,9 @@ impl Report {
     }
 }
 
-/// Four zones for five voters. The first zone has a fifth of the hosts, and two of the voters.
+/// Four zones of about the same size for five voters. The cluster chooses which of them has two.
 fn zone_of(host: usize) -> usize {
-    (host / 2 % 5).min(3)
+    host / 2 % 4
 }
 
 /// A Multiboot kernel that stops the timer and halts. A QEMU that waits in its firmware takes 1 % of a core.
@@ -275,7 +275,7 @@ impl Fleet<'_> {
         let note = |step: &str| eprintln!("{step}: {} VMs were frozen so far", sampler.stopped_qemus().len());
         let voters = self.until_voters(0, 4).await?;
         let count = |zone: &usize| voters.iter().filter(|host| zone_of(**host) == *zone).count();
-        let zone = (0..3).rev().max_by_key(count).unwrap_or_default();
+        let zone = (0..4).max_by_key(count).unwrap_or_default();
         let hosts: Vec<usize> = (0..self.hosts).filter(|host| zone_of(*host) == zone).collect();
         let asked = (0..self.hosts)
             .rfind(|host| !hosts.contains(host))
