@@ -284,8 +284,13 @@ impl MachineTask {
 
     fn handle_request(&mut self, MachineRequest { command, reply_to }: MachineRequest) {
         let Some(action) = command.action() else { return };
-        let phase = self.state.borrow().phase;
-        if let Err(reason) = check_action_allowed(phase, action) {
+        let MachineState { phase, frozen, .. } = *self.state.borrow();
+        let allowed = match action {
+            // The guest may still count as running, but the thaw would undo this pause.
+            MachineAction::Pause if frozen => Err(PhaseError::Frozen),
+            _ => check_action_allowed(phase, action),
+        };
+        if let Err(reason) = allowed {
             let reason = match reason {
                 PhaseError::Unreachable => self.state.borrow().monitor_error(),
                 other => other,

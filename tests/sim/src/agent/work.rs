@@ -148,6 +148,7 @@ impl World {
             return false;
         };
         match qemu.run {
+            _ if !resume && qemu.freeze_mark => return false,
             SimRunState::Running if !resume => qemu.run = SimRunState::Paused(PauseCause::Requested),
             SimRunState::Paused(_) if resume && !qemu.freeze_mark => qemu.run = SimRunState::Running,
             SimRunState::PostMigrate | SimRunState::Incoming { .. } if resume => {

@@ -137,6 +137,11 @@ fn a_vm_that_gives_up_its_replicas_after_a_power_cut_owes_only_its_flushed_write
 }
 
 #[test]
+fn a_pause_that_meets_a_freeze_is_not_reported_as_done() {
+    assert_eq!(simulate_seed(3_007_894_006, None, None).0.violations, []);
+}
+
+#[test]
 fn a_damaged_replica_that_becomes_unreadable_is_rebuilt() {
     assert_eq!(simulate_seed(1_124_721_342, None, None).0.violations, []);
 }

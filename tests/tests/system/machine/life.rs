@@ -48,6 +48,18 @@ fn a_thaw_does_not_undo_a_pause_that_was_under_way() {
 }
 
 #[test]
+fn a_pause_that_the_thaw_would_undo_is_refused() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("late", "", |_| {})?).await?;
+        machine.cont().await?;
+        machine.freeze().await?;
+        let refused = machine.pause().await.unwrap_err().to_string();
+        assert!(refused.contains("the VM is frozen"), "{refused}");
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_thaw_does_not_end_a_later_freeze() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("twice", "", |_| {})?).await?;
