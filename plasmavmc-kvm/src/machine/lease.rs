@@ -52,7 +52,7 @@ impl MachineTask {
         {
             // Without the mark only the guard stops the guest, which then continues as it was.
             match self.directory.mark_frozen() {
-                Ok(()) => pause_guest(connection.qmp.clone()),
+                Ok(()) => drop(self.stops.spawn(pause_guest(connection.qmp.clone()))),
                 Err(error) => tracing::warn!(vm = %self.key.vm, %error, "failed to pause the guest clocks"),
             }
         }
@@ -93,10 +93,13 @@ impl MachineTask {
         };
         if let MonitorState::Connected(connection) = &self.monitor {
             let (qmp, should_resume) = (connection.qmp.clone(), self.directory.is_marked_frozen());
-            let channels = Arc::clone(&self.channels);
-            thaw.future = Some(Box::pin(
-                async move { resume_guest(&qmp, &channels, should_resume).await },
-            ));
+            let (channels, stops) = (Arc::clone(&self.channels), self.stops.clone());
+            thaw.future = Some(Box::pin(async move {
+                // A `stop` that reached QEMU after the `cont` would leave the guest paused, with no mark.
+                stops.close();
+                stops.wait().await;
+                resume_guest(&qmp, &channels, should_resume).await
+            }));
         }
     }
 
@@ -123,10 +126,8 @@ impl MachineTask {
 }
 
 /// The response may depend on a hanging disk, so it is ignored.
-fn pause_guest(qmp: Qmp) {
-    tokio::spawn(async move {
-        let _ = qmp.execute_raw("stop", json!({}), timeouts::COMMAND).await;
-    });
+async fn pause_guest(qmp: Qmp) {
+    let _ = qmp.execute_raw("stop", json!({}), timeouts::COMMAND).await;
 }
 
 async fn resume_guest(qmp: &Qmp, channels: &GuestChannels, should_resume: bool) -> Result<QemuRunState, QmpError> {

@@ -6,6 +6,7 @@ use plasmavmc_guard::wire::{ChildInfo, ChildKey, ExitReason};
 use plasmavmc_types::{QemuRunState, ShortName};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior};
+use tokio_util::task::TaskTracker;
 
 use super::context::{GuestChannels, MachineContext, log_tail, query_status};
 use super::devices::RecordEditor;
@@ -50,6 +51,8 @@ pub(super) struct MachineTask {
     reconnect: OptionalFuture<Result<ConnectedMonitor, ConnectError>>,
     /// The caller that waits for the guest to continue. The thaw begins as soon as the monitor responds.
     pub(super) thaw: Option<PendingThaw>,
+    /// The `stop` commands of freezes that QEMU has not answered yet.
+    pub(super) stops: TaskTracker,
     heartbeat: Interval,
 }
 
@@ -114,6 +117,7 @@ impl MachineTask {
             is_outdated: false,
             reconnect: None,
             thaw: None,
+            stops: TaskTracker::new(),
             heartbeat,
         };
         if let Some(reached) = reached {

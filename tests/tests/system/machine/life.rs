@@ -60,6 +60,20 @@ fn a_pause_that_the_thaw_would_undo_is_refused() {
 }
 
 #[test]
+fn a_thaw_that_follows_its_freeze_at_once_lets_the_guest_run() {
+    at_a_place(async |place| {
+        let machine = place.launch(micro_spec("quick", "", |_| {})?).await?;
+        machine.cont().await?;
+        for _ in 0..200 {
+            machine.freeze().await?;
+            machine.thaw().await?;
+            until(&machine, "running", SOON, |state| state.phase == QemuPhase::Running).await;
+        }
+        Ok(machine.kill().await?)
+    });
+}
+
+#[test]
 fn a_thaw_does_not_end_a_later_freeze() {
     at_a_place(async |place| {
         let machine = place.launch(micro_spec("twice", "", |_| {})?).await?;
