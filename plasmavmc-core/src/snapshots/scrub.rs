@@ -18,7 +18,7 @@ pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
 pub const ACCEPT_REMEDY: &str = "To go on with the damaged data, run a scrub that accepts the damage";
 const DAY_MS: u64 = 24 * 3_600_000;
 /// Between two attempts to repair the same damage.
-const RETRY_AFTER_MS: u64 = 60_000;
+pub const RETRY_AFTER_MS: u64 = 60_000;
 
 /// Whether one of a VM's disks can have layers, and so checksums.
 pub fn has_layers(view: &ClusterView, spec: &VmSpec) -> bool {

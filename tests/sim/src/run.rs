@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
+use plasmavmc_core::snapshots::scrub;
 use serde::Serialize;
 
 use crate::breaks::{Break, BreakSet};
@@ -58,6 +59,8 @@ fn simulate_with_breaks(
         world.check_vms_survive(heal_at_ms - 5000, heal_at_ms);
     }
     world.run_until(heal_at_ms);
+    // The second try of a repair has a pause of its own, which may follow that of a host whose disk has failed.
+    let converge_timeout_ms = converge_timeout_ms + world.counts.rotted.min(1) * scrub::RETRY_AFTER_MS;
     let mut converged_after_ms = 0;
     while world.checker.violations.is_empty() {
         let missing = world.convergence_gaps();

@@ -142,6 +142,15 @@ fn a_pause_that_meets_a_freeze_is_not_reported_as_done() {
 }
 
 #[test]
+fn a_repair_succeeds_at_its_second_try_after_the_other_host_has_paused() {
+    for seed in [3_007_901_032, 3_007_901_355] {
+        let (lived, _) = simulate_seed(seed, None, None);
+        assert_eq!(lived.violations, []);
+        assert!(lived.counts.repairs > 0);
+    }
+}
+
+#[test]
 fn a_damaged_replica_that_becomes_unreadable_is_rebuilt() {
     assert_eq!(simulate_seed(1_124_721_342, None, None).0.violations, []);
 }
