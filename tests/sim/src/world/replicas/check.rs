@@ -49,7 +49,8 @@ pub struct WriteLedger {
     backups: BTreeMap<OperationId, BackupContent>,
     replaced: BTreeMap<OperationId, [Vec<u64>; BLOCKS_PER_VM]>,
     has_rotted: bool,
-    /// Rot was copied up and then sent or merged before a comparison was possible, or its intact copy was gone.
+    /// Rot was copied up and then sent or merged before a comparison was possible, or its intact copy was gone, or it
+    /// came during the merge that removed its layer.
     may_keep_rot: bool,
 }
 

@@ -311,12 +311,18 @@ impl KeeperStep<'_> {
             MergeStep::Flush if !fails => lower.durable.clone_from(&lower.cached),
             MergeStep::Flush if ignores_flush => outcome = Outcome::Done,
             MergeStep::Finalize if !fails => {
+                // It has rotted after it was copied. The only sign that the guest may have copied that up goes with it.
+                let has_late_rot =
+                    (upper.cached.iter()).any(|(block, it)| it.is_rotten && lower.cached.get(block) != Some(it));
                 (upper.cached, upper.durable, upper.suspects) = (lower.cached, lower.durable, lower.suspects);
                 let below = layers.tree.0.remove(&merge.lower)?;
                 layers.tree.0.insert(tag.clone(), below);
                 layers.files.remove(&merge.lower);
                 layers.files.insert(tag.clone(), upper);
                 self.world.counts.merges += 1;
+                if has_late_rot {
+                    self.world.excuse_rot(self.vm);
+                }
                 return Some(outcome);
             }
             _ => {}
