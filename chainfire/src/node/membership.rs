@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, ReadPolicy};
 use tokio::time::Instant;
 
 use super::member::Member;
 use crate::kv::KvError;
 use crate::proto;
+use crate::raft::wait_for_status;
 use crate::state::CommandResult;
 use crate::types::{MemberId, Membership, Peer, TypeConfig, WatchReceiver};
 
@@ -95,7 +97,7 @@ pub async fn add_learner(
         name: request.name.clone(),
         address: request.address.clone(),
     };
-    await_change(member.raft().add_learner(id, peer, false)).await?;
+    await_change(member, member.raft().add_learner(id, peer, false)).await?;
     Ok(MemberAssignment { id, replaces })
 }
 
@@ -299,14 +301,24 @@ async fn change_members(
     change: ChangeMembers<MemberId, Peer>,
     retain: bool,
 ) -> Result<(), MembershipError> {
-    await_change(member.raft().change_membership(change, retain)).await
+    await_change(member, member.raft().change_membership(change, retain)).await
 }
 
-async fn await_change<T>(
-    change: impl Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
+/// Returns when [`Member::membership`] shows the change. Raft answers before it publishes its status.
+async fn await_change(
+    member: &Member,
+    change: impl Future<
+        Output = Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>,
+    >,
 ) -> Result<(), MembershipError> {
-    match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
-        Ok(Ok(_)) => Ok(()),
+    let shown = async {
+        let entry = Some(change.await?.log_id);
+        // The change is committed, also if this member stops now.
+        wait_for_status(member.raft(), |status| *status.membership_config.log_id() >= entry).await;
+        Ok::<_, RaftError<_, _>>(())
+    };
+    match tokio::time::timeout(CHANGE_TIMEOUT, shown).await {
+        Ok(Ok(())) => Ok(()),
         Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
         )))) => Err(MembershipError::InProgress),
