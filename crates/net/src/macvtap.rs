@@ -94,9 +94,12 @@ impl Macvtap {
 
     /// A host's card accepts each address only once. The address of a VM that was just stopped is free after a moment.
     async fn bring_up(&self) -> Result<(), NetError> {
+        // The kernel passes only the multicast groups that the link has joined, and does not learn those of the guest.
+        // IPv6 needs multicast, too.
+        let command = ["link", "set", "dev", &self.tap, "allmulticast", "on", "up"];
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {
-            match IP.run(&["link", "set", "dev", &self.tap, "up"], "").await {
+            match IP.run(&command, "").await {
                 Err(NetError::Failed { message, .. }) if message.contains(ADDRESS_IN_USE) => {}
                 done => return done.map(drop),
             }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use plasmavmc_net::Macvtap;
 use plasmavmc_types::{AllowedPorts, InterfaceName, MacAddress};
 
 use crate::SOON;
-use crate::lab::{NamespaceVm, NetNamespace, NetworkLab, STRANGER, runtime};
+use crate::lab::{NamespaceHost, NamespaceVm, NetNamespace, NetworkLab, STRANGER, runtime};
 
 const GUEST: [u8; 6] = [0x52, 0x54, 0, 0, 0, 12];
 const PEER: [u8; 6] = [0x52, 0x54, 0, 0, 0, 13];
@@ -22,7 +22,12 @@ const PROBE: &[u8] = b"the end of a frame under test...";
 const MARKER: &[u8] = b"the end of the frame behind that";
 const TCP: u8 = 6;
 const UDP: u8 = 17;
+const ICMPV6: u8 = 58;
 const SCTP: u8 = 132;
+const BROADCAST: [u8; 6] = [0xff; 6];
+/// The header of a UDP packet from and to port 5353, without a checksum.
+const MDNS: [u8; 8] = [0x14, 0xe9, 0x14, 0xe9, 0, 40, 0, 0];
+const NEIGHBOUR_SOLICITATION: u8 = 135;
 
 /// The kinds of cards, from the strictest to the most open.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
@@ -64,6 +69,25 @@ impl End {
         }
     }
 
+    /// A guest that is connected to the network card of its host, without a bridge.
+    fn of_macvtap(host: &NamespaceHost, card: Card) -> Self {
+        let direct = Macvtap {
+            card: InterfaceName::new("eth0").unwrap(),
+            tap: "pv1".to_owned(),
+            mac: MacAddress::new(GUEST).unwrap(),
+            queues: 1,
+            bandwidth_mb: None,
+            ports: card.ports(),
+            outgoing: card.ports(),
+        };
+        let mut queues = host.space.within(|| runtime().block_on(direct.open())).unwrap();
+        Self {
+            file: File::from(queues.remove(0)),
+            mac: GUEST,
+            header_bytes: 10,
+        }
+    }
+
     /// `frame` begins with its type.
     fn send(&self, to: [u8; 6], frame: &[u8]) {
         let mut whole = vec![0; self.header_bytes];
@@ -74,8 +98,14 @@ impl End {
     }
 
     fn reaches(&self, to: &Self, frame: &[u8]) -> bool {
-        self.send(to.mac, frame);
-        self.send(to.mac, &[[0x80, 0x35].as_slice(), MARKER].concat());
+        self.reaches_at(to, to.mac, frame)
+    }
+
+    fn reaches_at(&self, to: &Self, destination: [u8; 6], frame: &[u8]) -> bool {
+        self.send(destination, frame);
+        // Frames for groups wait in a queue, which a frame for one card would overtake.
+        let marker_destination = if destination == to.mac { to.mac } else { BROADCAST };
+        self.send(marker_destination, &[[0x80, 0x35].as_slice(), MARKER].concat());
         let deadline = Instant::now() + SOON;
         let mut buffer = [0; 2000];
         let mut has_arrived = false;
@@ -93,16 +123,37 @@ impl End {
 
 /// An IPv4 packet from 10.1.0.2 to 10.1.0.1, with its type. `offset` is that of a fragment.
 fn ipv4(protocol: u8, offset: u16, header: &[u8]) -> Vec<u8> {
+    ipv4_between([10, 1, 0, 2].into(), [10, 1, 0, 1].into(), protocol, offset, header)
+}
+
+fn ipv4_between(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, offset: u16, header: &[u8]) -> Vec<u8> {
     let length = u16::try_from(20 + header.len() + PROBE.len()).unwrap();
     let ttl_and_protocol = u16::from_be_bytes([64, protocol]);
-    let mut words = [0x4500, length, 0, offset, ttl_and_protocol, 0, 0x0a01, 2, 0x0a01, 1];
-    // The sum of these words has no carry.
-    words[5] = !words.iter().sum::<u16>();
-    let mut packet = vec![8, 0];
-    packet.extend(words.into_iter().flat_map(u16::to_be_bytes));
-    packet.extend(header);
-    packet.extend(PROBE);
-    packet
+    let words = [0x4500, length, 0, offset, ttl_and_protocol, 0];
+    let mut ip: Vec<u8> = words.into_iter().flat_map(u16::to_be_bytes).collect();
+    ip.extend(from.octets());
+    ip.extend(to.octets());
+    let words = ip.as_chunks::<2>().0.iter();
+    let sum: u32 = words.map(|word| u32::from(u16::from_be_bytes(*word))).sum();
+    let checksum = !u16::try_from(sum % 0xffff).unwrap();
+    ip[10..12].copy_from_slice(&checksum.to_be_bytes());
+    [[8, 0].as_slice(), &ip, header, PROBE].concat()
+}
+
+/// An IPv6 packet, with its type.
+fn ipv6(from: &str, to: &str, protocol: u8, header: &[u8]) -> Vec<u8> {
+    let length = u8::try_from(header.len() + PROBE.len()).unwrap();
+    let start = [0x86, 0xdd, 0x60, 0, 0, 0, 0, length, protocol, 255];
+    [start.as_slice(), &ipv6_octets(from), &ipv6_octets(to), header, PROBE].concat()
+}
+
+fn ipv6_octets(address: &str) -> [u8; 16] {
+    address.parse::<Ipv6Addr>().unwrap().octets()
+}
+
+/// The header of a message of neighbour discovery about the address `target`.
+fn discovery(kind: u8, target: &str) -> Vec<u8> {
+    [[kind, 0, 0, 0, 0, 0, 0, 0].as_slice(), &ipv6_octets(target)].concat()
 }
 
 fn syn(port: u8) -> [u8; 20] {
@@ -139,15 +190,7 @@ fn check(card: Card, guest: &End, peer: &End) {
 #[test]
 fn a_card_on_a_bridge_passes_only_the_frames_that_its_rules_know() {
     let mut lab = NetworkLab::new(1);
-    let lan = "link add name br0 type bridge\nlink set dev br0 up\n";
-    lab.servers[0].space.ip(lan);
-    // The peer is no guest of the host, so it has no rules.
-    let [mut web, peer] = [("web", 12), ("peer", 13)].map(|(name, last)| NamespaceVm::new(name, 0, None, last));
-    web.plug(&lab.servers);
-    peer.plug(&lab.servers);
-    web.space.ip("address add 10.2.0.12/24 dev eth0\n");
-    peer.space.ip("address add 10.2.0.13/24 dev eth0\n");
-    web.space.check(&peer.space, [10, 2, 0, 13].into(), true);
+    let [mut web, peer] = on_a_bridge(&mut lab);
     let (guest, peer) = (End::of_card(&web.space, GUEST), End::of_card(&peer.space, PEER));
     for card in [Card::Firewall, Card::Plain, Card::AnyMac] {
         web.card.ports = card.ports();
@@ -166,22 +209,7 @@ fn a_card_without_a_bridge_passes_the_same_frames() {
     lab.stranger.check(&host.space, host.address, true);
     let peer = End::of_card(&lab.stranger, PEER);
     for card in [Card::Firewall, Card::Plain] {
-        let direct = Macvtap {
-            card: InterfaceName::new("eth0").unwrap(),
-            tap: "pv1".to_owned(),
-            mac: MacAddress::new(GUEST).unwrap(),
-            queues: 1,
-            bandwidth_mb: None,
-            ports: card.ports(),
-            outgoing: card.ports(),
-        };
-        let mut queues = host.space.within(|| runtime().block_on(direct.open())).unwrap();
-        let guest = End {
-            file: File::from(queues.remove(0)),
-            mac: GUEST,
-            header_bytes: 10,
-        };
-        check(card, &guest, &peer);
+        check(card, &End::of_macvtap(host, card), &peer);
     }
 }
 
@@ -211,4 +239,79 @@ fn a_guest_does_not_reach_its_host_at_the_address_of_a_switch_protocol() {
     // Only the rules keep it out.
     host.run("nft", &["flush", "ruleset"]);
     assert!((0..20).any(|_| arrives()));
+}
+
+/// Checks that broadcast and multicast get from one end to the other. `source` is the IPv4 address of the sender.
+fn check_groups(from: &End, source: Ipv4Addr, to: &End, has_ipv6: bool) {
+    let udp = |group: [u8; 4]| ipv4_between(source, group.into(), UDP, 0, &MDNS);
+    let ipv4_frames = [
+        ("broadcast", BROADCAST, udp([255; 4])),
+        ("mDNS", [1, 0, 0x5e, 0, 0, 251], udp([224, 0, 0, 251])),
+        ("SSDP", [1, 0, 0x5e, 0x7f, 255, 250], udp([239, 255, 255, 250])),
+    ];
+    for (name, destination, frame) in ipv4_frames {
+        assert!(from.reaches_at(to, destination, &frame), "{name} from {source}");
+    }
+    let solicitation = discovery(NEIGHBOUR_SOLICITATION, "fd00::1");
+    let solicitation = ipv6("fd00::2", "ff02::1:ff00:1", ICMPV6, &solicitation);
+    let ipv6_frames = [
+        ("neighbour discovery", [0x33, 0x33, 0xff, 0, 0, 1], solicitation),
+        (
+            "mDNS",
+            [0x33, 0x33, 0, 0, 0, 0xfb],
+            ipv6("fd00::2", "ff02::fb", UDP, &MDNS),
+        ),
+        ("unicast", to.mac, ipv6("fd00::2", "fd00::1", UDP, &MDNS)),
+    ];
+    for (name, destination, frame) in ipv6_frames {
+        let has_arrived = from.reaches_at(to, destination, &frame);
+        assert_eq!(has_arrived, has_ipv6, "{name} over IPv6 from {source}");
+    }
+}
+
+#[test]
+fn broadcast_multicast_and_ipv6_pass_a_card_without_a_bridge() {
+    let lab = NetworkLab::new(1);
+    let host = &lab.servers[0];
+    lab.stranger.check(&host.space, host.address, true);
+    let guest = End::of_macvtap(host, Card::Plain);
+    let peer = End::of_card(&lab.stranger, PEER);
+    check_groups(&peer, STRANGER, &guest, true);
+    check_groups(&guest, [10, 77, 0, 12].into(), &peer, true);
+}
+
+/// A guest on the bridge `br0` of the first server, and a machine there that is no guest.
+fn on_a_bridge(lab: &mut NetworkLab) -> [NamespaceVm; 2] {
+    lab.servers[0]
+        .space
+        .ip("link add name br0 type bridge\nlink set dev br0 up\n");
+    let web = NamespaceVm::new("web", 0, None, 12);
+    let peer = NamespaceVm::new("peer", 0, None, 13);
+    lab.start(&[&web]);
+    peer.plug(&lab.servers);
+    web.space.ip("address add 10.2.0.12/24 dev eth0\n");
+    peer.space.ip("address add 10.2.0.13/24 dev eth0\n");
+    web.space.check(&peer.space, [10, 2, 0, 13].into(), true);
+    [web, peer]
+}
+
+#[test]
+fn broadcast_multicast_and_ipv6_pass_a_card_on_a_bridge() {
+    let mut lab = NetworkLab::new(1);
+    let [web, peer] = on_a_bridge(&mut lab);
+    let guest = End::of_card(&web.space, GUEST);
+    let peer = End::of_card(&peer.space, PEER);
+    check_groups(&peer, [10, 2, 0, 13].into(), &guest, true);
+    check_groups(&guest, [10, 2, 0, 12].into(), &peer, true);
+}
+
+#[test]
+fn a_private_network_carries_broadcast_and_multicast_between_hosts_but_no_ipv6() {
+    let mut lab = NetworkLab::new(2);
+    let web = NamespaceVm::new("web", 0, Some(7), 12);
+    let db = NamespaceVm::new("db", 1, Some(7), 13);
+    lab.start(&[&web, &db]);
+    web.space.check(&db.space, db.address(), true);
+    let guest = End::of_card(&web.space, GUEST);
+    check_groups(&guest, web.address(), &End::of_card(&db.space, PEER), false);
 }
