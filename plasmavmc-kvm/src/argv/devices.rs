@@ -1,6 +1,6 @@
-//! The USB ports of a VM, and the PCI devices that it gets from its host.
+//! The tablet and the USB ports of a VM, and the PCI devices that it gets from its host.
 
-use plasmavmc_types::{GuestOs, MAX_DEVICES_PER_BUS, MachineFamily, VmSpec};
+use plasmavmc_types::{Display, MAX_DEVICES_PER_BUS, MachineFamily, VmSpec};
 
 use super::VmResources;
 use super::board::chardev;
@@ -12,10 +12,10 @@ pub(crate) const USB_BUS: &str = "usb.0";
 /// Above those of the root ports for cards and disks.
 const FIRST_CHASSIS: usize = 50;
 
-/// The controller, and a usb-redir device for each port. Such a port is empty until somebody connects to its socket, so
-/// every QEMU of a VM has the same devices, and a migration only unplugs what is connected.
-pub(super) fn write_usb_ports(spec: &VmSpec, arguments: &mut ArgvBuilder) {
-    if !spec.has_usb_ports() {
+/// The controller, with a tablet for a VM that has a screen, and with the ports for devices of hosts.
+pub(super) fn write_usb_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
+    let has_screen = spec.display == Display::Vnc;
+    if !has_screen && !spec.has_usb_ports() {
         return;
     }
     let family = spec.machine.family();
@@ -27,10 +27,18 @@ pub(super) fn write_usb_ports(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     let controller = QemuObject::device("qemu-xhci", "usb").with("p2", 15).with("p3", 15);
     arguments.push_json("-device", &PciAddress::fixed(family, addr).apply_to_device(controller));
     // Without it, the pointer drifts away from that of the VNC client.
-    if spec.os == GuestOs::Windows {
+    if has_screen {
         let tablet = QemuObject::device("usb-tablet", "tablet").with("bus", USB_BUS);
         arguments.push_json("-device", &tablet.with("port", (MAX_DEVICES_PER_BUS + 1).to_string()));
     }
+    if spec.has_usb_ports() {
+        write_usb_ports(arguments);
+    }
+}
+
+/// A usb-redir device for each port. Such a port is empty until somebody connects to its socket, so every QEMU of a VM
+/// has the same devices, and a migration only unplugs what is connected.
+fn write_usb_ports(arguments: &mut ArgvBuilder) {
     for port in 0..MAX_DEVICES_PER_BUS {
         let id = format!("redir{port}");
         let socket = [("path", &*file::usb_socket(port)), ("server", "on"), ("wait", "off")];

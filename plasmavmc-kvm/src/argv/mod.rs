@@ -264,7 +264,7 @@ pub fn command_line(
     write_controllers(spec, &mut arguments);
     write_disks(spec, resources, &slots, &mut arguments)?;
     write_nics(spec, resources, &slots, &mut arguments)?;
-    devices::write_usb_ports(spec, &mut arguments);
+    devices::write_usb_devices(spec, &mut arguments);
     devices::write_pci_devices(spec, resources, &mut arguments);
     if let Some(serial) = &resources.seed {
         board::write_seed_disk(spec, serial, &mut arguments);

@@ -64,7 +64,7 @@ pub enum Firmware {
 pub enum GuestOs {
     #[default]
     Other,
-    /// Hyper-V enlightenments, a clock in local time, a tablet, and a generation id.
+    /// Hyper-V enlightenments, a clock in local time, and a generation id.
     Windows,
 }
 
@@ -117,7 +117,7 @@ impl DirectBoot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Display {
-    /// A VGA card, shown over VNC.
+    /// A VGA card, shown over VNC, and a USB tablet as the pointer.
     #[default]
     Vnc,
     /// The serial console only.

@@ -13,7 +13,7 @@ guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
 qemu_of() { pgrep -f "^[^ ]*qemu-system.*guest=plasmavmc/[^ ]*/$1,"; }
 driver() { basename "$(readlink /sys/bus/$1/driver)"; }
 micro() {
-    plasmavmc vm create "$@" --vcpus 1 --memory 192M --display none --wait=agent --timeout 10min \
+    plasmavmc vm create "$@" --vcpus 1 --memory 192M --display ${SCREEN:-none} --wait=agent --timeout 10min \
         --kernel $GUEST/${KERNEL:-kernel} --initrd $GUEST/initrd-drivers --cmdline "$(cat $GUEST/cmdline)"
     soon guest $1 'ls /run/booted'
 }
@@ -108,7 +108,7 @@ usb_elsewhere() {
 windows() {
     generation() { soon guest win 'ls /run/booted'; guest win 'dd if=/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw bs=8 skip=5 count=2 2>/dev/null | xxd -p'; }
     # With BIOS: the emulator of this machine aborts when a KVM guest in it runs UEFI.
-    KERNEL=bzimage micro win --os windows --bios --tpm --host gamma --replicas 1 --disk pool=default,size=8M
+    KERNEL=bzimage SCREEN=vnc micro win --os windows --bios --tpm --host gamma --replicas 1 --disk pool=default,size=8M
     says 'Microsoft Hv' guest win 'dd if=/dev/cpu/0/cpuid bs=16 skip=$((0x4000000)) count=1 | tail -c 12'
     says '^2$' guest win 'cat /sys/class/tpm/tpm0/tpm_version_major'
     says 'QEMU USB Tablet' guest win 'cat /sys/bus/usb/devices/*/product'

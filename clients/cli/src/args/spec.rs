@@ -325,6 +325,6 @@ words!(DisplayWord is Display {
 words!(OsWord is GuestOs {
     /// Linux, BSD, and all others
     Other,
-    /// Hyper-V enlightenments, local time, a tablet, and a generation ID
+    /// Hyper-V enlightenments, local time, and a generation ID
     Windows,
 });

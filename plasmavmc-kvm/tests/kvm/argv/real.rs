@@ -12,7 +12,7 @@ use plasmavmc_kvm::argv::{
 use plasmavmc_kvm::qemu::{InstalledQemu, QemuVersion};
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_types::{
-    Disk, DiskFormat, DiskLocation, MacAddress, Nic, NicNetwork, ShortName, VmName, VmSpec, VmSpecFields,
+    Disk, DiskFormat, DiskLocation, Display, MacAddress, Nic, NicNetwork, ShortName, VmName, VmSpec, VmSpecFields,
 };
 use serde_json::json;
 
@@ -116,6 +116,9 @@ async fn qemu_takes_every_case_and_opens_what_was_meant() {
         let mut running = RunningQemu::start(&case.command_line(), &vms).await;
         drop(taps);
         check_disks(&case, &mut running).await;
+        let mice = running.ask("query-mice", json!({})).await;
+        let has_tablet = mice.as_array().unwrap().iter().any(|mouse| mouse["absolute"] == true);
+        assert_eq!(has_tablet, case.spec.display == Display::Vnc, "{name}: {mice}");
         assert_eq!(running.ask("query-status", json!({})).await["status"], "prelaunch");
         assert_eq!(running.ask("query-uuid", json!({})).await["UUID"], id().to_string());
         let cpus = running.ask("query-cpus-fast", json!({})).await;

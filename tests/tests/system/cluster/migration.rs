@@ -150,7 +150,7 @@ mod slow {
             typed(cluster, "vm migrate tuned h2", true, "").await?;
             let vm = cluster.client(1)?.get_vm("tuned").await?;
             let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", vm_qemus(cluster, 1, &vm.id)[0]))?;
-            for expected in ["avx2=off,aes=on", r#""mq":true"#] {
+            for expected in ["avx2=off,aes=on", r#""mq":true"#, "usb-tablet"] {
                 ensure!(arguments.contains(expected), "no {expected} in {arguments}");
             }
             if std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == "0\n")

@@ -96,7 +96,7 @@ const editFirmware = (vm: Vm) =>
           hint="Keep the recovery keys of encrypted disks: a failover can lose the last changes to the TPM."
           {...form.field('tpm')}
         />
-        <Check label="Windows" hint="Hyper-V enlightenments, local time, and a tablet." {...form.field('os')} />
+        <Check label="Windows" hint="Hyper-V enlightenments and local time." {...form.field('os')} />
         <Check label="Screen" {...form.field('display')} />
         <Check label="Watchdog device" {...form.field('watchdog')} />
         <details>
