@@ -19,7 +19,7 @@ MADE+=("$bound")
 [[ $(host_of "$node") == $(vm_field "$leader" "$bound" host) ]] || fail "the bound VM is elsewhere"
 mapfile -t qemus < <(qemu_of "$leased"; qemu_of "$bound")
 
-# One migrates. The other has no guest that could answer, and is killed after a second.
+# One migrates. The other has no guest that could obey the power button, and is killed after a second.
 begun=$(now)
 call "$leader" HostService/PrepareHostShutdown "{\"id\":\"$host\",\"timeout_ms\":1000}" >/dev/null
 for qemu in "${qemus[@]}"; do until_true "nothing of it runs there" 30 has_ended "$qemu"; done
@@ -28,6 +28,7 @@ until_true "its leased VM runs elsewhere" 30 runs_elsewhere "$leader" "$leased" 
 measured "told, until its leased VM runs elsewhere" "$begun"
 until_true "the VM that is bound to it waits" 30 is_in_state "$leader" "$bound" STOPPED
 is_mode "$leader" "$host" SHUTTING_DOWN || fail "the host is not shown as shutting down"
+[[ $(call "$leader" HostService/GetHost "{\"id\":\"$host\"}") == *killed*runbook-12-bound* ]] || fail "the VM that was killed is not named"
 
 lose_power "$node"
 until_true "the host is fenced" 30 is_host_in_state "$leader" "$host" FENCED

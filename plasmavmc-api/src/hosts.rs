@@ -186,6 +186,7 @@ fn host_for_caller(
         .is_some_and(|it| it.is_witness() || it.departure().is_some())
     {
         host.needed_by = shutdown::blocking_vms(view);
+        host.killed_vms = shutdown::killed_vms(view, &[id]);
     }
     Some(host)
 }

@@ -18,6 +18,7 @@ use crate::vms::conditions::no_space_reason;
 /// An event of this kind says more than the move of the same transaction.
 pub const FAILOVER_KIND: &str = "vm.failover";
 pub const MOVE_KIND: &str = "vm.moved";
+const KILL_KIND: &str = "vm.killed";
 
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -422,15 +423,17 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
         crate::values::GIVE_UP_DECISION_KIND => ("vm.unstarted", ":"),
         crate::values::REPAIR_DECISION_KIND => ("vm.repaired", ":"),
         crate::values::DISCARD_DECISION_KIND => ("vm.discarded", ":"),
+        crate::values::SHUTDOWN_KILL_DECISION_KIND => (KILL_KIND, ""),
         crate::values::WAIT_DECISION_KIND => ("vm.waits", " cannot start yet:"),
         _ => return None,
     };
     let vm = decision.vm?;
     let text = format!("VM {}{joint} {}", view.vm_name(vm), decision.text);
-    Some(Event {
-        host: decision.host.filter(|_| kind == FAILOVER_KIND),
-        ..Event::new(kind, text).with_vm(vm)
-    })
+    let mut event = Event::new(kind, text).with_vm(vm);
+    if matches!(kind, FAILOVER_KIND | KILL_KIND) {
+        event.host = decision.host;
+    }
+    Some(event)
 }
 
 fn audit_event(view: &ClusterView, record: &AuditRecord) -> Event {

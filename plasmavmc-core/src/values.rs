@@ -24,6 +24,8 @@ pub(crate) const GIVE_UP_DECISION_KIND: &str = "give-up";
 pub(crate) const REPAIR_DECISION_KIND: &str = "repair";
 /// The kind of the decision that a replica deletes its old data, to make room for a resync.
 pub(crate) const DISCARD_DECISION_KIND: &str = "discard";
+/// The kind of the decision that the shutdown of a host has killed a guest.
+pub(crate) const SHUTDOWN_KILL_DECISION_KIND: &str = "shutdown-kill";
 
 /// The id of a value that exists once in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -198,6 +198,13 @@ async fn prepare_shutdown(
         let evacuation = wait_for_evacuation(context, host, request, migrate_for + within);
         host = run_until_ctrl_c(context, &remains, evacuation).await?;
     }
+    if !host.killed_vms.is_empty() {
+        context.print_note(&format!(
+            "killed because they did not shut down: {}. Check that these guests obey the power button, or give them \
+             more time with --guest-timeout",
+            host.killed_vms.join(", ")
+        ));
+    }
     print_host(context, &host)
 }
 

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{HostId, ObservedState, OperationId, QemuExit, VmId, VmState, WorkAction};
+use plasmavmc_types::{HostId, OperationId, VmId, VmState, WorkAction};
 
 use super::plans::in_dependency_order;
 use super::upgrade::{missing_replica, running_attempt};
 use crate::replicas::ReplicaSet;
+use crate::values::SHUTDOWN_KILL_DECISION_KIND;
 use crate::view::{ClusterView, HeartbeatAges, VmView};
 use crate::vms::lifecycle::is_paused;
 use crate::vms::visible;
@@ -80,17 +81,23 @@ pub fn blocking_vms(view: &ClusterView) -> Vec<String> {
         .collect()
 }
 
-/// The VMs that were killed on these departing hosts, because they were paused or did not shut down in time.
+/// The VMs that were killed on these departing hosts, because they were paused or did not shut down in time. Such a VM
+/// may run on another host by now.
 pub fn killed_vms(view: &ClusterView, hosts: &[HostId]) -> Vec<String> {
-    let was_killed = |vm: &VmView| {
-        vm.current_status()
-            .is_some_and(|it| it.value.state == ObservedState::Stopped && it.value.last_exit == Some(QemuExit::Killed))
-    };
-    view.vms
-        .iter()
-        .filter(|(_, vm)| vm.is_desired_on() && was_killed(vm) && vm.host().is_some_and(|host| hosts.contains(&host)))
-        .map(|(id, _)| view.vm_name(*id))
-        .collect()
+    // A shutdown is requested in the record of its host, so older decisions belong to an earlier one.
+    let requested_at = |host: HostId| Some(view.hosts.get(&host)?.record.as_ref()?.revision);
+    let mut names = BTreeSet::new();
+    for decision in view.decisions.values() {
+        if decision.value.kind == SHUTDOWN_KILL_DECISION_KIND
+            && let Some(host) = decision.value.host
+            && hosts.contains(&host)
+            && requested_at(host).is_some_and(|revision| revision < decision.revision)
+            && let Some(record) = decision.value.vm.and_then(|vm| view.vm_record(vm))
+        {
+            names.insert(record.spec().name.to_string());
+        }
+    }
+    names.into_iter().collect()
 }
 
 /// A VM that cannot shut down, and so would be killed if its migration failed.
@@ -137,6 +144,8 @@ pub fn next_return_step(
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_types::ObservedState;
+
     use super::*;
     use crate::samples::{Cluster, vm_id};
 

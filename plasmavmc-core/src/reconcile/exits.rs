@@ -8,7 +8,7 @@ use plasmavmc_types::{
 use super::context::PlacedVm;
 use super::input::{LaunchFailure, LaunchFailureKind};
 use super::report::advance_start_operations;
-use super::{HostAction, WriteKind, disk_space, hang, kill};
+use super::{HostAction, WriteKind, disk_space, hang, host_shutdown, kill};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
@@ -86,7 +86,12 @@ pub(super) fn record_launch_failure(placed: &PlacedVm<'_>, failure: &LaunchFailu
 /// Nothing of the VM is left, as expected.
 pub(super) fn record_stop(placed: &PlacedVm<'_>, exit: Option<QemuExit>) -> Option<HostAction> {
     let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, exit))?;
-    let change = placed.put_status(placed.transaction(), next);
+    let mut change = placed.put_status(placed.transaction(), next);
+    if exit == Some(QemuExit::Killed)
+        && let Some(decision) = host_shutdown::kill_decision(placed)
+    {
+        change = change.with_decision(decision);
+    }
     let change = if placed.should_run() {
         record_restart_step(placed, change, "QEMU exited; starting the VM again")
     } else {

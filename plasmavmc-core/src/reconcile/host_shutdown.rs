@@ -1,20 +1,21 @@
 //! Powers off the VMs of a host that is about to be switched off or rebooted.
 //!
 //! ```text
-//!   runs --its agent answers--> powers off --> gone --> stopped, and still wanted on
-//!     |  silent: asked again                     ^
-//!     +-- paused, or the time is over -- killed -+
+//!   runs --agent or power button--> powers off --> gone --> stopped, and still wanted on
+//!     |                                              ^
+//!     +-- paused, or the time is over -- killed -----+ with a decision, which is an event
 //! ```
 //! The controller decides where the VM starts next: elsewhere, or here when the host is back. A client's command that
 //! this host has claimed is executed first.
 //!
 //! Must never: set a VM's desired power to off because its host shuts down; leave anything running after the deadline.
 
-use plasmavmc_types::{AttemptId, VmStatus};
+use plasmavmc_types::{AttemptId, Decision, ObservedState, VmStatus};
 
 use super::context::PlacedVm;
 use super::input::{HostSnapshot, HostVm, MachinePhase, ObservedMachine};
-use super::{HostAction, disk_space};
+use super::{HostAction, disk_space, kill};
+use crate::values::SHUTDOWN_KILL_DECISION_KIND;
 
 /// A guest that still runs so long after the deadline has ignored the request. One that installs updates is slow.
 const IGNORED_AFTER_MS: u64 = 3_600_000;
@@ -66,4 +67,30 @@ pub(super) fn must_kill(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> boo
     let cannot_power_off =
         matches!(machine.observed, MachinePhase::Paused(_)) && !disk_space::may_resume(placed, machine);
     (cannot_power_off && !placed.has_running_command()) || placed.now_ms() >= until_ms
+}
+
+/// For a QEMU that was killed: the decision that says so, if the shutdown of its host was the cause.
+pub(super) fn kill_decision(placed: &PlacedVm<'_>) -> Option<Decision> {
+    let status = &placed.status()?.value;
+    let snapshot = placed.context.snapshot;
+    // The shutdown may have been cancelled before the exit is recorded.
+    let was_asked = placed.context.local.stopped_for_shutdown == Some(status.attempt);
+    if snapshot.shutdown_deadline_ms.is_none() && !was_asked {
+        return None;
+    }
+    let is_ordered = placed.record.value.is_deleted() || kill::forced_power_off(placed).is_some();
+    if is_ordered || status.state == ObservedState::Starting {
+        return None;
+    }
+    let text = format!(
+        "was killed for the shutdown of host {}, because its guest did not shut down. It may have lost unsaved data",
+        snapshot.host_name
+    );
+    Some(Decision::new(
+        placed.now_ms(),
+        SHUTDOWN_KILL_DECISION_KIND,
+        Some(placed.context.id),
+        Some(snapshot.host),
+        text,
+    ))
 }

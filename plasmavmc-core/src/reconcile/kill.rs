@@ -2,7 +2,7 @@
 //! VM was deleted, if a client orders it, if it hangs or has lost its storage, or if the host is about to be switched
 //! off and the guest did not power off in time.
 
-use plasmavmc_types::{DesiredPower, ObservedState, OperationKind, PauseCause, QemuRunState};
+use plasmavmc_types::{DesiredPower, ObservedState, OperationId, OperationKind, PauseCause, QemuRunState};
 
 use super::context::{PlacedVm, VmContext};
 use super::input::{MachineActivity, MachinePhase, ObservedMachine};
@@ -74,7 +74,8 @@ fn newer_placement(context: &VmContext<'_>) -> Option<String> {
         .then(|| format!("placed again as incarnation {incarnation} (revision {revision})"))
 }
 
-fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillReason> {
+/// The operation with which a client has ordered a kill.
+pub(super) fn forced_power_off(placed: &PlacedVm<'_>) -> Option<OperationId> {
     let status = placed.status()?;
     let forces_power_off = |kind| match kind {
         OperationKind::Stop { force: true } => placed.record.value.power() == DesiredPower::Off,
@@ -84,8 +85,14 @@ fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillR
     let mut taken = placed
         .operations()
         .filter(|operation| placed.is_claimed_here(operation));
-    if let Some(command) = taken.find(|operation| operation.value.lifecycle_kind_matches(forces_power_off)) {
-        return Some(KillReason::Requested(command.value.id));
+    let command = taken.find(|operation| operation.value.lifecycle_kind_matches(forces_power_off))?;
+    Some(command.value.id)
+}
+
+fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillReason> {
+    let status = placed.status()?;
+    if let Some(operation) = forced_power_off(placed) {
+        return Some(KillReason::Requested(operation));
     }
     let is_fresh = machine.observed == MachinePhase::Prepared && placed.context.local.activity.is_none();
     // Its start was cancelled just when its guest began to execute, and no status has reported that it runs.

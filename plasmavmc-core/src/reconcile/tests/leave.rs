@@ -174,3 +174,28 @@ fn a_shutdown_request_is_kept_until_the_exit_is_recorded_or_the_guest_has_ignore
     assert!(is_needed(exited.clone(), next_day_ms), "the server was down");
     assert!(!is_needed(forget(exited.written("report stopped")), UNTIL_MS));
 }
+
+#[test]
+fn a_guest_that_a_shutdown_has_killed_is_named_until_the_next_shutdown() {
+    let killed_vms =
+        |fixture: &ReconcileFixture| crate::operations::shutdown::killed_vms(&fixture.cluster.view, &[host_id(1)]);
+    let exited = |fixture: ReconcileFixture, exit| fixture.seen(MachinePhase::Exited(exit)).written("report stopped");
+    let running = ReconcileFixture::running().departing();
+    assert_eq!(killed_vms(&exited(running.clone(), QemuExit::Stopped)), [""; 0]);
+
+    let killed = exited(running, QemuExit::Killed);
+    assert_eq!(killed_vms(&killed), ["vm1"]);
+    let moved = killed.cluster(|cluster| cluster.with_placement(1, 2));
+    assert_eq!(killed_vms(&moved), ["vm1"]);
+    assert_eq!(killed_vms(&moved.departing()), [""; 0]);
+
+    let forced = ReconcileFixture::running()
+        .cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Stop { force: true }))
+        .written("take")
+        .departing();
+    let forced = forced.seen(MachinePhase::Exited(QemuExit::Killed));
+    let Some(HostAction::Write(write)) = forced.step() else {
+        panic!("its exit is not recorded");
+    };
+    assert_eq!(write.change.decision, None);
+}

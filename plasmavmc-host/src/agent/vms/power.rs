@@ -5,8 +5,9 @@
 //!   stop:  gate (the guest agent answers now) --> power off is written --> the guest is asked --> gone
 //!             | silent: nothing changed              | raced: no outcome, look again
 //! ```
-//! Must never happen: a graceful stop begins although the guest agent has not just answered; an order continues after
-//! its deadline.
+//! Must never happen: a client's graceful stop begins although a required guest agent has not just answered; a host's
+//! shutdown lets the time of a running guest pass without pressing its power button; an order continues after its
+//! deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +70,7 @@ impl VmManager {
         let policy = agent_policy(vm, snapshot);
         let until = Instant::now() + Duration::from_millis(until_ms.saturating_sub(wall_ms()));
         self.spawn_action(vm, attempt, MachineActivity::StopForShutdown, |machine| async move {
-            stop_for_host_shutdown(&machine.with_agent_policy(policy), policy, until).await
+            stop_for_host_shutdown(&machine, policy, until).await
         });
     }
 }
@@ -131,29 +132,30 @@ pub async fn execute_power_action(context: PowerActionContext, request: CommandR
 
 /// Asks a guest to power off because its host is about to shut down. Nothing is written: the host's record shows why
 /// the guest ended.
+///
+/// A refusal would not save the guest, which is killed at the deadline. So an agent is never required here, and gets only
+/// half of the time: it may accept the request and do nothing. The power button gets the rest.
 pub async fn stop_for_host_shutdown(
     machine: &Machine,
     policy: AgentPolicy,
     until: Instant,
 ) -> Result<(), MachineError> {
-    let left = async {
-        ping_agent(machine, policy, MachineAction::Stop).await?;
-        failpoint::LEAVE
-            .wrap(stop_guest(machine, AgentCheck::Pending, until))
-            .await
+    let left = || until.saturating_duration_since(Instant::now());
+    let is_gone = || machine.state().borrow().phase.is_gone();
+    let stop = async {
+        if policy != AgentPolicy::None {
+            let with_agent = machine.clone().with_agent_policy(AgentPolicy::Optional);
+            if with_agent.stop(left() / 2).await.is_ok() {
+                return Ok(());
+            }
+        }
+        let without_agent = machine.clone().with_agent_policy(AgentPolicy::None);
+        without_agent.stop(left()).await
     };
-    match left.await {
-        Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
-        left => left,
+    match failpoint::LEAVE.wrap(stop).await {
+        Err(_) if is_gone() => Ok(()),
+        stopped => stopped,
     }
-}
-
-async fn ping_agent(machine: &Machine, policy: AgentPolicy, action: MachineAction) -> Result<(), MachineError> {
-    if policy != AgentPolicy::Required {
-        return Ok(());
-    }
-    let health = machine.agent().ping(AGENT_TIMEOUT).await;
-    health.map_err(|source| MachineError::AgentUnresponsive { action, source })
 }
 
 async fn check_can_shut_down(
@@ -164,7 +166,8 @@ async fn check_can_shut_down(
     if gate == AgentCheck::Passed || context.policy != AgentPolicy::Required {
         return Ok(());
     }
-    ping_agent(&context.machine, context.policy, action).await?;
+    let health = context.machine.agent().ping(AGENT_TIMEOUT).await;
+    health.map_err(|source| MachineError::AgentUnresponsive { action, source })?;
     match shutdown_blocker(&context.machine, context.last_health.as_ref()).await {
         None => Ok(()),
         Some(GuestProblem { problem, remedy }) => Err(MachineError::CannotShutDown {

@@ -81,7 +81,7 @@ impl World {
             }
             HostAction::Command(ordered) => self.begin_operation(site, run, *ordered, snapshot),
             HostAction::StopForShutdown { vm, attempt, until_ms } => {
-                self.shut_down_for_departure(site, run, (vm, attempt), until_ms, snapshot)
+                self.shut_down_for_departure(site, run, (vm, attempt), until_ms)
             }
             HostAction::CleanUp { vm, attempt } => self.clear_machine(site, vm, attempt),
             HostAction::Retry { at_ms, .. } => {
@@ -382,25 +382,9 @@ impl World {
         }
     }
 
-    fn shut_down_for_departure(
-        &mut self,
-        site: usize,
-        run: u64,
-        (vm, attempt): (VmId, AttemptId),
-        until_ms: u64,
-        snapshot: &HostSnapshot,
-    ) {
+    fn shut_down_for_departure(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), until_ms: u64) {
         let left = until_ms.saturating_sub(self.wall_ms(site)).min(MAX_OPERATION_MS);
         let duration_ms = 500 + self.rng.in_range(self.setup.delays.action);
-        if self.lacks_guest_agent(site, vm, snapshot) {
-            return self.begin_vm_work(
-                site,
-                run,
-                vm,
-                (MachineActivity::StopForShutdown, VmWork::DepartureShutdown),
-                duration_ms,
-            );
-        }
         self.begin_vm_work(
             site,
             run,

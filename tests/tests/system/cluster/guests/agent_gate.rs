@@ -1,4 +1,5 @@
 //! I9: a graceful action begins only if the guest agent has just answered. Otherwise it fails at once with a reason.
+//! Only the shutdown of a host presses the power button instead.
 
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use plasmavmc_proto::api::{Operation, RebootVmRequest, RestartVmRequest, StopVmR
 use plasmavmc_tests::lab::cluster::{Client, micro_request, report_elapsed, with_cluster};
 use tonic::{Code, Status};
 
+use crate::cluster::vms::disks::typed;
 use crate::cluster::{BOOT, SOON, done, only_qemu};
 
 #[test]
@@ -47,6 +49,34 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
         done(&client.stop_vm(&mute.id, true).await?).context("forcing power off")?;
         done(&client.delete_vm(&mute.id, false).await?)?;
         cluster.until_no_leftovers(&client, SOON).await
+    });
+}
+
+#[test]
+fn a_host_that_shuts_down_presses_the_power_button_and_names_the_guests_that_it_kills() {
+    with_cluster(1, |cluster| async move {
+        let client = cluster.client(0)?;
+        // Both require an agent, and have none. Only the first one has a guest, which obeys the power button.
+        let create = "vm create --vcpus 1 --memory 64M --display none --agent required";
+        let kernel = plasmavmc_types::DirectBoot::BUILT_IN_KERNEL;
+        typed(
+            &cluster,
+            &format!("{create} willing --kernel {kernel} --disk pool=default,size=16M"),
+        )
+        .await?;
+        typed(&cluster, &format!("{create} deaf")).await?;
+
+        let shut_down = "host prepare-shutdown --this-host --vms stay --guest-timeout";
+        typed(&cluster, &format!("{shut_down} 1h --no-wait")).await?;
+        let willing = client.until_vm_state("willing", State::Stopped, SOON).await?;
+        ensure!(willing.last_exit.starts_with("exited after the guest"), "{willing:?}");
+
+        let said = typed(&cluster, &format!("{shut_down} 1s")).await?;
+        ensure!(said.contains("did not shut down: deaf."), "{said}");
+        let events = typed(&cluster, "events").await?;
+        ensure!(events.contains("VM deaf was killed for the shutdown"), "{events}");
+        ensure!(!events.contains("VM willing was killed"), "{events}");
+        Ok(())
     });
 }
 
