@@ -8,6 +8,7 @@ use plasmavmc_types::ShortName;
 use serde_json::Value;
 use tokio::fs;
 
+use crate::host_addresses::{DELETE_CARD_TABLE, card_ruleset};
 use crate::links::{ObservedLinks, VXLAN_OVERHEAD_IPV6, connect_vlans, fdb_batch, read_fdb};
 use crate::program::{BRIDGE, IP, NFT};
 use crate::routing::Routing;
@@ -24,6 +25,7 @@ pub struct HostNetwork {
     state_dir: PathBuf,
     is_first_apply: bool,
     has_loaded_rules: bool,
+    has_loaded_card_rules: bool,
 }
 
 impl HostNetwork {
@@ -34,6 +36,7 @@ impl HostNetwork {
             state_dir,
             is_first_apply: true,
             has_loaded_rules: false,
+            has_loaded_card_rules: false,
         }
     }
 
@@ -47,6 +50,7 @@ impl HostNetwork {
         // After an error nobody knows what was done, so the next call counts as the first one again.
         let is_first = std::mem::replace(&mut self.is_first_apply, true);
         self.has_loaded_rules = false;
+        self.has_loaded_card_rules = false;
         let applied = self.apply_changes(desired, is_first).await?;
         self.is_first_apply = false;
         Ok(applied)
@@ -55,6 +59,11 @@ impl HostNetwork {
     /// Whether the last call of [`Self::apply`] has loaded the rules, even if a later step has failed.
     pub fn has_loaded_rules(&self) -> bool {
         self.has_loaded_rules
+    }
+
+    /// The same for the rules of guests without a bridge.
+    pub fn has_loaded_card_rules(&self) -> bool {
+        self.has_loaded_card_rules
     }
 
     /// The public key of this host for encrypted networks, once it has had one.
@@ -94,6 +103,17 @@ impl HostNetwork {
         connected.map_err(|error| format!("cannot set up WireGuard: {}", error.message_with_causes()))
     }
 
+    /// These rules need Linux 5.16, as macvtaps do. They are loaded alone, so that an older kernel still has the others.
+    /// Returns a warning if it fails.
+    async fn guard_direct_cards(&mut self, desired: &DesiredNetworks, observed: &ObservedLinks) -> Option<String> {
+        let loaded = load_card_rules(&self.state_dir.join("cards.nft"), desired, observed).await;
+        self.has_loaded_card_rules = loaded.is_ok();
+        let error = loaded.err()?.message_with_causes();
+        Some(format!(
+            "cannot load the firewall rules for VMs without a bridge: {error}"
+        ))
+    }
+
     async fn apply_changes(&mut self, desired: &DesiredNetworks, is_first: bool) -> Result<NetworkReport, NetError> {
         // This file exists as long as something of ours may be on the host. Without it, a host whose VMs need nothing
         // needs no rights and no programs.
@@ -124,6 +144,7 @@ impl HostNetwork {
         written.map_err(NetError::file_io("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
         self.has_loaded_rules = true;
+        warnings.extend(self.guard_direct_cards(&desired, &observed).await);
         dnsmasq::stop_unused(&self.state_dir, &desired, &observed).await?;
         IP.run(&["-batch", "-"], &observed.ip_batch(&desired, mtu)).await?;
         refused.extend(connect_vlans(&observed, &desired).await?);
@@ -131,12 +152,7 @@ impl HostNetwork {
             let removed = fs::remove_file(&file).await;
             removed.map_err(NetError::file_io("remove", &file))?;
         }
-        let bridges = observed.lan_bridges(&desired);
-        if !bridges.is_empty() && std::fs::read_to_string(BRIDGE_NETFILTER_SYSCTL).is_ok_and(|text| text.trim() == "1")
-        {
-            let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
-            warnings.extend(firewall::bridge_warnings(&ruleset, &bridges));
-        }
+        warnings.extend(lan_bridge_warnings(&desired, &observed).await?);
         if desired.private_networks.is_empty() {
             return Ok(NetworkReport {
                 mtu: 0,
@@ -164,6 +180,30 @@ impl HostNetwork {
         warnings.extend(firewall_warnings(&desired).await?);
         Ok(NetworkReport { mtu, refused, warnings })
     }
+}
+
+/// `file` exists as long as the table may exist.
+async fn load_card_rules(file: &Path, desired: &DesiredNetworks, observed: &ObservedLinks) -> Result<(), NetError> {
+    let cards = observed.direct_cards(desired);
+    if !cards.is_empty() {
+        let written = fs::write(file, card_ruleset(&cards, &desired.host_addresses)).await;
+        written.map_err(NetError::file_io("write", file))?;
+        NFT.run(&["-f", &file.to_string_lossy()], "").await?;
+    } else if file.exists() {
+        NFT.run(&["-f", "-"], DELETE_CARD_TABLE).await?;
+        fs::remove_file(file).await.map_err(NetError::file_io("remove", file))?;
+    }
+    Ok(())
+}
+
+/// What the host's own firewall drops of VMs on the bridges of the administrator.
+async fn lan_bridge_warnings(desired: &DesiredNetworks, observed: &ObservedLinks) -> Result<Vec<String>, NetError> {
+    let bridges = observed.lan_bridges(desired);
+    if bridges.is_empty() || !std::fs::read_to_string(BRIDGE_NETFILTER_SYSCTL).is_ok_and(|text| text.trim() == "1") {
+        return Ok(Vec::new());
+    }
+    let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
+    Ok(firewall::bridge_warnings(&ruleset, &bridges))
 }
 
 /// What the host's own firewall drops of private networks.

@@ -24,6 +24,7 @@ mod firewall;
 mod frames;
 pub mod holders;
 mod host;
+mod host_addresses;
 mod limits;
 mod links;
 mod macvtap;
@@ -57,6 +58,10 @@ pub struct DesiredNetworks {
     pub local_address: Option<IpAddr>,
     /// The addresses at which the other hosts receive the writes to replicas.
     pub storage_addresses: BTreeSet<IpAddr>,
+    /// The addresses of all hosts of the cluster, which no guest may use.
+    pub host_addresses: BTreeSet<IpAddr>,
+    /// The network card to which VMs on this host are connected without a bridge.
+    pub direct_card: Option<InterfaceName>,
     /// The private networks that VMs on this host use.
     pub private_networks: Vec<PrivateNet>,
     /// The VLANs that VMs on this host use.
@@ -104,7 +109,8 @@ pub struct GuestNic {
     pub tap: String,
     pub mac: MacAddress,
     pub name: VmName,
-    /// Whether the guest may use only `address`. In other networks it may use any, but only its own MAC address.
+    /// Whether the guest may use only `address`. In other networks it may use any but those of hosts, and
+    /// only its own MAC address.
     pub is_private: bool,
     /// The number of the private network, and the address in it. A VM that ends may have lost its address to another.
     pub address: Option<(u16, Ipv4Addr)>,

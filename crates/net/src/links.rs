@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
-use plasmavmc_types::PrivateNetwork;
+use plasmavmc_types::{InterfaceName, PrivateNetwork};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -54,6 +54,9 @@ struct Link {
     #[serde(rename = "ifname")]
     name: String,
     mtu: u32,
+    /// How many users need all multicast frames of this link. Each macvtap of ours is one.
+    #[serde(default, rename = "allmulti")]
+    multicast_users: u32,
     /// The bridge that the link is a port of.
     master: Option<String>,
     /// The link that carries this one, if it is a VLAN.
@@ -232,6 +235,27 @@ impl ObservedLinks {
         let guests = desired.guests.iter().filter(|guest| !guest.is_private);
         let bridges = guests.filter_map(|guest| self.link(&guest.tap)?.master.clone());
         bridges.collect()
+    }
+
+    /// The network cards that may carry guests without a bridge. A guest stays on its card if the default route moves.
+    pub fn direct_cards(&self, desired: &DesiredNetworks) -> BTreeSet<String> {
+        if desired.direct_card.is_none() && desired.guests.iter().all(|guest| guest.is_private) {
+            return BTreeSet::new();
+        }
+        let is_desired = |link: &Link| {
+            desired
+                .direct_card
+                .as_ref()
+                .is_some_and(|card| card.as_str() == link.name)
+        };
+        let may_have_macvtap = |link: &Link| link.multicast_users > 0 && link.master.is_none();
+        let cards = self
+            .links
+            .iter()
+            .filter(|link| is_desired(link) || may_have_macvtap(link));
+        // Linux allows names that cannot be written into a rule. No VM is connected to such a link.
+        let names = cards.filter_map(|link| InterfaceName::new(link.name.as_str()).ok());
+        names.map(|name| name.to_string()).collect()
     }
 
     /// Our bridges that are no longer desired but are still used by a running VM.

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::NetError;
 use crate::frames::{Direction, card_rules};
+use crate::host_addresses::GUEST_MARK;
 use crate::limits::limit_rule;
 use crate::program::{IP, NFT};
 
@@ -124,6 +125,7 @@ impl Macvtap {
     chain from_guest {{
         type filter hook egress device \"{tap}\" priority filter; policy accept;
         ether saddr != {mac} counter drop
+        meta mark set {GUEST_MARK}
 {limit}{outgoing}    }}
     chain to_guest {{
         type filter hook ingress device \"{tap}\" priority filter; policy accept;

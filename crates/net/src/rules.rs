@@ -4,7 +4,8 @@
 //! transaction, so at no time a part of the rules is missing. Our rules only drop: a packet that another table drops is
 //! lost anyway.
 //!
-//! Each card may send only with its own MAC address, and in a private network only with its own IPv4 address.
+//! Each card may send only with its own MAC address, and in a private network only with its own IPv4 address. In
+//! other networks, it may not use the address of a host.
 //!
 //! Must never happen: a guest spoofs the address of another; a connection is opened into a private network from
 //! outside; a host routes between a VLAN and other networks, or between its own networks; a guest impersonates its host
@@ -18,6 +19,7 @@ use std::net::IpAddr;
 use plasmavmc_sandbox::{CONFINED_IDS, name_server_id};
 
 use crate::frames::bridge_chains;
+use crate::host_addresses::host_address_chain;
 use crate::limits::limit_chains;
 use crate::links::{TUNNEL_SOURCE_PORTS, gateway_mac, trunk_link_name, tunnel_name};
 use crate::routing::Routing;
@@ -43,6 +45,7 @@ const ANTI_SPOOFING: &str = "    chain from_guest {
     }
     chain from_lan_guest {
         iifname . ether saddr != @macs counter drop
+        jump host_addresses
     }
     # Private networks have no IPv6, and a guest that speaks it could pose as the router of the others.
     chain from_private_guest {
@@ -311,6 +314,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     };
     let all: Vec<GuestNic> = desired.guests.iter().flat_map(with_trunk_links).collect();
     let guests = all.iter();
+    // A card that may use any MAC address is that of a router or a switch, which passes on the packets of hosts.
     let chains = guests
         .clone()
         .filter(|guest| guest.is_private || !guest.any_mac)
@@ -320,6 +324,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
         let all = guest.address.iter().map(|(_, own)| own).chain(&guest.extra_addresses);
         all.map(|address| format!("\"{}\" . {address}", guest.tap))
     });
+    let hosts = host_address_chain(&desired.host_addresses);
     let limits = limit_chains(&all);
     let frames = bridge_chains(&all);
     // Each host has the gateway of a network, with the same addresses, and answers the DHCP requests of its own guests.
@@ -341,7 +346,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     set addresses {{
         type ifname . ipv4_addr
 {}    }}
-{ANTI_SPOOFING}{limits}{frames}    chain to_hosts {{
+{hosts}{ANTI_SPOOFING}{limits}{frames}    chain to_hosts {{
         type filter hook postrouting priority filter; policy accept;
 {to_hosts}    }}
 }}
@@ -492,6 +497,7 @@ mod tests {
             ROUTED,
             &taps,
             GUESTS,
+            &host_address_chain(&BTreeSet::new()),
             ANTI_SPOOFING,
             &frames,
             TO_HOSTS,

@@ -6,13 +6,13 @@
 //!
 //! The host changes only what differs, and looks again once a minute.
 //!
-//! Must never happen: a guest on a bridge executes before the rules for it are loaded; a VM waits for links or rules that
+//! Must never happen: a guest executes before the rules for it are loaded; a VM waits for links or rules that
 //! none of its cards needs.
 
 mod taps;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,8 @@ use plasmavmc_sandbox::User;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, peers, task};
 use plasmavmc_types::{
-    Address, HostId, NetworkAddress, NetworkKind, Nic, NicNetwork, PrivateNetwork, ShortName, VlanId, VmId, VmSpec,
+    Address, HostId, InterfaceName, NetworkAddress, NetworkKind, Nic, NicNetwork, PrivateNetwork, ShortName, VlanId,
+    VmId, VmSpec,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -72,6 +73,7 @@ struct NetworkApplyState {
     outcome: Result<NetworkReport, String>,
     /// The outcome may be an error of a later step.
     has_loaded_rules: bool,
+    has_loaded_card_rules: bool,
     public_key: Option<String>,
 }
 
@@ -102,6 +104,7 @@ impl HostNetworks {
             desired_state: DesiredNetworks::default(),
             outcome: Ok(NetworkReport::default()),
             has_loaded_rules: false,
+            has_loaded_card_rules: false,
             public_key: None,
         };
         let (sender, state) = watch::channel(nothing);
@@ -223,6 +226,25 @@ impl HostNetworks {
             }),
             _ => Ok(()),
         }
+    }
+
+    /// Waits until the rules at a network card of this host are loaded, for a card that is connected to it directly.
+    async fn wait_for_uplink_rules(&self, uplink: &InterfaceName, card: &ShortName) -> Result<(), NetworkError> {
+        let is_current = |state: &NetworkApplyState| state.desired_state.direct_card.as_ref() == Some(uplink);
+        let mut state = self.state.clone();
+        let reached = timeout(READY_TIMEOUT, state.wait_for(is_current)).await;
+        let state = reached
+            .map_err(|_| NetworkError::TimedOut)?
+            .map_err(|_| NetworkError::TimedOut)?;
+        if state.has_loaded_card_rules {
+            return Ok(());
+        }
+        let why = match &state.outcome {
+            Ok(applied) => applied.warnings.join("; "),
+            Err(why) => why.clone(),
+        };
+        let card = card.clone();
+        Err(NetworkError::NoRules { card, why })
     }
 
     /// Warnings about network features that are unavailable on this host.
@@ -372,6 +394,7 @@ impl NetworkReconciler {
                     desired_state: desired,
                     outcome,
                     has_loaded_rules: self.net.has_loaded_rules(),
+                    has_loaded_card_rules: self.net.has_loaded_card_rules(),
                     public_key: self.net.public_key().await,
                 });
             }
@@ -401,8 +424,8 @@ impl NetworkReconciler {
         if !desired_local.guests.is_empty() || cgroups::root().is_ok() {
             desired_local.offline_qemus = self.cache.read(|view| offline_qemus(view, self.host, &running));
         }
-        // Only tunnels need the addresses of hosts.
-        if desired_local.private_networks.is_empty() {
+        // Only tunnels and the rules for cards need the addresses of hosts.
+        if desired_local.private_networks.is_empty() && desired_local.guests.is_empty() {
             return desired_local;
         }
         let mut addresses = BTreeMap::new();
@@ -430,15 +453,15 @@ fn desired_state(
         .vms
         .iter()
         .filter_map(|(id, vm)| Some((*id, vm, &vm.record.as_ref()?.value)));
-    let records: Vec<_> = records.collect();
-    let local = records.iter().filter(|(_, vm, _)| vm.involves_host(me));
+    let local = records.filter(|(_, vm, _)| vm.involves_host(me));
     let mut privates: BTreeMap<ShortName, PrivateNet> = BTreeMap::new();
     let mut vlans: BTreeMap<VlanId, VlanNet> = BTreeMap::new();
     let mut guests = Vec::new();
+    let mut direct_card = None;
     let others = hosts.iter().filter(|(host, _)| **host != me);
     let peers: BTreeSet<IpAddr> = others.map(|(_, address)| *address).collect();
     for (id, _, record) in local {
-        let running_spec = running.get(id).map(|running_spec| &**running_spec);
+        let running_spec = running.get(&id).map(|running_spec| &**running_spec);
         // The networks of the next start are made in advance.
         for spec in [Some(record.spec()), running_spec].into_iter().flatten() {
             let used = vlan_networks(view, me, spec).into_iter();
@@ -453,33 +476,33 @@ fn desired_state(
             }
         }
         for nic in tap_nics(record.spec(), running_spec) {
-            let claim = match (is_direct(view, me, nic), has_nic(running_spec, nic)) {
+            let uplink = reported_uplink(view, me, nic);
+            direct_card = direct_card.or(uplink);
+            let claim = match (uplink.is_some(), has_nic(running_spec, nic)) {
                 (true, _) => TapClaim::Direct,
                 (false, true) => TapClaim::Open,
                 (false, false) => TapClaim::Planned,
             };
-            guests.push((claim, nic_rules(view, *id, record.spec(), nic)));
+            guests.push((claim, nic_rules(view, id, record.spec(), nic)));
         }
     }
-    for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
-        for address in record.spec().nics.iter().filter_map(Nic::reserved_address) {
-            if let Some(private) = privates.get_mut(&address.network) {
-                private.names.insert(address.address, guest_name(record));
-            }
-        }
-    }
+    add_guest_names(view, &mut privates);
     let is_encrypted = privates.values().any(|private| private.network.encrypted);
-    let public_keys = hosts.iter().filter(|_| is_encrypted).filter_map(|(host, address)| {
-        let heartbeat = view.hosts.get(host)?.heartbeat.as_ref()?;
-        Some((*address, heartbeat.value.facts.wireguard_key.clone()?))
-    });
     let storage = hosts
         .keys()
         .filter(|host| **host != me)
         .filter_map(|host| view.port_report(*host)?.replica_probe);
     DesiredNetworks {
         storage_addresses: storage.map(|address| address.ip()).collect(),
-        public_keys: public_keys.collect(),
+        host_addresses: match guests.is_empty() {
+            true => BTreeSet::new(),
+            false => host_addresses(view, hosts),
+        },
+        direct_card: direct_card.cloned(),
+        public_keys: match is_encrypted {
+            true => public_keys(view, hosts),
+            false => BTreeMap::new(),
+        },
         lacks_wireguard: false,
         local_address: hosts.get(&me).copied(),
         private_networks: privates.into_values().collect(),
@@ -488,6 +511,40 @@ fn desired_state(
         guests: with_unique_taps(guests),
         offline_qemus: OfflineQemus::default(),
     }
+}
+
+/// Gives each network the names of its VMs on all hosts.
+fn add_guest_names(view: &ClusterView, privates: &mut BTreeMap<ShortName, PrivateNet>) {
+    for record in view.vm_records().filter(|record| !record.is_deleted()) {
+        for address in record.spec().nics.iter().filter_map(Nic::reserved_address) {
+            if let Some(private) = privates.get_mut(&address.network) {
+                private.names.insert(address.address, guest_name(record));
+            }
+        }
+    }
+}
+
+fn public_keys(view: &ClusterView, hosts: &BTreeMap<HostId, IpAddr>) -> BTreeMap<IpAddr, String> {
+    let keys = hosts.iter().filter_map(|(host, address)| {
+        let heartbeat = view.hosts.get(host)?.heartbeat.as_ref()?;
+        Some((*address, heartbeat.value.facts.wireguard_key.clone()?))
+    });
+    keys.collect()
+}
+
+/// The addresses at which hosts reach each other, receive the writes to replicas, and serve clients. Names for clients
+/// are not looked up: they may stand for a proxy, which can be a guest.
+fn host_addresses(view: &ClusterView, hosts: &BTreeMap<HostId, IpAddr>) -> BTreeSet<IpAddr> {
+    let for_replicas = view
+        .hosts
+        .keys()
+        .filter_map(|host| view.port_report(*host)?.replica_probe);
+    let for_clients = view.host_records().flat_map(|record| record.addresses());
+    let for_clients = for_clients.filter_map(|address| address.as_str().parse::<SocketAddr>().ok());
+    let others = for_replicas.chain(for_clients).map(|address| address.ip());
+    let all = hosts.values().copied().chain(others);
+    // A guest without an address sends from the unspecified one.
+    all.filter(|address| !address.is_unspecified()).collect()
 }
 
 /// The QEMUs of this host that have neither a user-mode card nor a disk on Ceph, and are not about to get one.
@@ -520,16 +577,13 @@ fn has_nic(spec: Option<&VmSpec>, nic: &Nic) -> bool {
     spec.is_some_and(|spec| spec.nics.iter().any(|known| known.name == nic.name))
 }
 
-/// Whether a card is attached to a network card of this host instead of a bridge, by the last heartbeat.
-fn is_direct(view: &ClusterView, me: HostId, nic: &Nic) -> bool {
+/// The network card of this host to which a card is attached instead of a bridge, by the last heartbeat.
+fn reported_uplink<'a>(view: &'a ClusterView, me: HostId, nic: &Nic) -> Option<&'a InterfaceName> {
     let NicNetwork::Named(network) = &nic.network else {
-        return false;
+        return None;
     };
-    let heartbeat = view.hosts.get(&me).and_then(|host| host.heartbeat.as_ref());
-    view.host_record(me).zip(heartbeat).is_some_and(|(host, heartbeat)| {
-        view.direct_uplink(host.name(), &heartbeat.value.facts, network)
-            .is_some()
-    })
+    let heartbeat = view.hosts.get(&me)?.heartbeat.as_ref()?;
+    view.direct_uplink(view.host_record(me)?.name(), &heartbeat.value.facts, network)
 }
 
 /// The claim of a card to the rules for the name of its tap, strongest first.

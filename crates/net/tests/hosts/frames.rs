@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
-use plasmavmc_net::Macvtap;
+use plasmavmc_net::{DesiredNetworks, Macvtap};
 use plasmavmc_types::{AllowedPorts, InterfaceName, MacAddress};
 
 use crate::SOON;
@@ -28,6 +28,7 @@ const BROADCAST: [u8; 6] = [0xff; 6];
 /// The header of a UDP packet from and to port 5353, without a checksum.
 const MDNS: [u8; 8] = [0x14, 0xe9, 0x14, 0xe9, 0, 40, 0, 0];
 const NEIGHBOUR_SOLICITATION: u8 = 135;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
 /// The kinds of cards, from the strictest to the most open.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
@@ -314,4 +315,77 @@ fn a_private_network_carries_broadcast_and_multicast_between_hosts_but_no_ipv6()
     web.space.check(&db.space, db.address(), true);
     let guest = End::of_card(&web.space, GUEST);
     check_groups(&guest, web.address(), &End::of_card(&db.space, PEER), false);
+}
+
+/// The ways in which a guest can claim the addresses 10.1.0.LAST and fd00::LAST.
+fn claims(last: u8) -> [(&'static str, Vec<u8>); 4] {
+    let address = [10, 1, 0, last];
+    let address6 = format!("fd00::{last}");
+    let arp_reply = [8, 6, 0, 1, 8, 0, 6, 4, 0, 2];
+    let arp = [arp_reply.as_slice(), &GUEST, &address, &PEER, &[10, 1, 0, 99], PROBE].concat();
+    let advertisement = discovery(NEIGHBOUR_ADVERTISEMENT, &address6);
+    [
+        ("ARP", arp),
+        (
+            "IPv4",
+            ipv4_between(address.into(), [10, 1, 0, 99].into(), UDP, 0, &MDNS),
+        ),
+        ("IPv6", ipv6(&address6, "fd00::99", UDP, &MDNS)),
+        ("an advertisement", ipv6("fe80::12", "fd00::99", ICMPV6, &advertisement)),
+    ]
+}
+
+/// The guest is connected already, and its host learns of other hosts one after the other.
+fn check_claims(host: &mut NamespaceHost, mut wanted: DesiredNetworks, guest: &End, peer: &End) {
+    for joined in [1, 2] {
+        let addresses = [format!("10.1.0.{joined}"), format!("fd00::{joined}")];
+        wanted
+            .host_addresses
+            .extend(addresses.map(|address| address.parse::<IpAddr>().unwrap()));
+        assert_eq!(host.apply(&wanted).warnings, [""; 0]);
+        for last in [1, 2, 3] {
+            for (name, frame) in claims(last) {
+                assert_eq!(guest.reaches(peer, &frame), last > joined, "{name} for {last}");
+                assert!(peer.reaches(guest, &frame), "{name} from the host {last}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_guest_on_a_bridge_cannot_claim_the_address_of_a_host_unless_it_is_a_router() {
+    let mut lab = NetworkLab::new(1);
+    let [web, peer] = on_a_bridge(&mut lab);
+    let guest = End::of_card(&web.space, GUEST);
+    let peer = End::of_card(&peer.space, PEER);
+    let mut wanted = lab.wanted(0, &[&web]);
+    check_claims(&mut lab.servers[0], wanted.clone(), &guest, &peer);
+
+    wanted.host_addresses.insert([10, 1, 0, 1].into());
+    wanted.guests[0].any_mac = true;
+    lab.servers[0].apply(&wanted);
+    assert!(claims(1).iter().all(|(_, frame)| guest.reaches(&peer, frame)));
+}
+
+#[test]
+fn a_guest_without_a_bridge_cannot_claim_the_address_of_a_host() {
+    let mut lab = NetworkLab::new(1);
+    let mut wanted = lab.wanted(0, &[&NamespaceVm::new("web", 0, None, 12)]);
+    let host = &mut lab.servers[0];
+    wanted.host_addresses.insert(host.address.into());
+    lab.stranger.check(&host.space, host.address, true);
+    let guest = End::of_macvtap(host, Card::Plain);
+    let peer = End::of_card(&lab.stranger, PEER);
+    let on_card = DesiredNetworks {
+        direct_card: InterfaceName::new("eth0").ok(),
+        ..wanted.clone()
+    };
+    check_claims(host, on_card, &guest, &peer);
+    // New guests would get another card by now.
+    check_claims(host, wanted, &guest, &peer);
+    lab.stranger.check(&host.space, host.address, true);
+
+    host.apply(&DesiredNetworks::default());
+    assert_eq!(host.space.run("nft", &["list", "ruleset"]), "");
+    assert_eq!(host.files(), 0);
 }

@@ -55,10 +55,11 @@ impl HostNetworks {
             ports: spec.allowed_ports.clone(),
             outgoing: spec.allowed_outgoing.clone(),
         };
-        direct
-            .open()
-            .await
-            .map_err(|source| StartError::Uplink { card, source })
+        let rules = self.wait_for_uplink_rules(&card, &nic.name).await;
+        let opened = direct.open().await;
+        let queues = opened.map_err(|source| StartError::Uplink { card, source })?;
+        rules?;
+        Ok(queues)
     }
 
     /// Checks that the bandwidth limit and allowed ports of a NIC can change while it is in use. Rules of a bridged NIC

@@ -75,6 +75,7 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
     };
     let expected = DesiredNetworks {
         local_address: Some(host(1)),
+        host_addresses: [host(1), host(2)].into(),
         private_networks: vec![PrivateNet {
             name: short_name("blue"),
             network: blue,
@@ -254,7 +255,9 @@ fn a_card_without_a_bridge_leaves_the_rules_for_its_name_to_a_card_on_a_bridge()
     for nics in [vec![direct.clone()], vec![direct, bridged.clone()]] {
         let runs = vm_record(1).spec().edit(|fields| fields.nics = nics).unwrap();
         let running = RunningSpecs::from([(vm_id(1), Arc::new(runs))]);
-        let guests = desired_state(&view, me, &running, &BTreeMap::new()).guests;
+        let desired = desired_state(&view, me, &running, &BTreeMap::new());
+        assert_eq!(desired.direct_card, InterfaceName::new("eth0").ok());
+        let guests = desired.guests;
         assert!(guests.iter().map(|guest| guest.mac).eq([bridged.mac]), "{guests:?}");
     }
 }
