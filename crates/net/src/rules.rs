@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use plasmavmc_sandbox::{CONFINED_IDS, name_server_id};
 
@@ -122,7 +122,7 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
     for private in &desired.private_networks {
         let network = &private.network;
         let (bridge, subnet) = (network.bridge(), network.subnet);
-        input += &host_input_rules(bridge.as_str());
+        input += &host_input_rules(bridge.as_str(), network.gateway());
         // Replicas admit the address of this host, which its guests have after NAT.
         let mut hosts = &desired.tunnel_peers(private) | &desired.storage_addresses;
         hosts.retain(IpAddr::is_ipv4);
@@ -197,18 +197,25 @@ fn block_transit(routing: &Routing) -> String {
     routing.links.iter().map(rule).collect()
 }
 
-/// Guests get DNS and DHCP from their host. They must not reach the servers of the cluster, which control every VM.
-fn host_input_rules(bridge: &str) -> String {
+/// Guests get DNS and DHCP from their gateway. They must not reach the servers of the cluster, which control every VM,
+/// nor a resolver at another address of the host, which would be a way out of an isolated network.
+fn host_input_rules(bridge: &str, gateway: Ipv4Addr) -> String {
     format!(
-        "        iifname \"{bridge}\" ct state new tcp dport != 53 counter drop
-        iifname \"{bridge}\" ct state new udp dport != {{ 53, 67 }} counter drop
-"
+        "        iifname \"{bridge}\" ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 accept
+        iifname \"{bridge}\" ip daddr {{ {gateway}, 255.255.255.255 }} udp dport 67 accept
+{}",
+        closed_ports_rule(bridge)
     )
 }
 
-/// A VM may run on for a while after its network was deleted. Its host still has an address there.
+fn closed_ports_rule(bridge: &str) -> String {
+    format!("        iifname \"{bridge}\" ct state new meta l4proto {{ tcp, udp }} counter drop\n")
+}
+
+/// A VM may run on for a while after its network was deleted. Its host still has an address there, but no
+/// name server.
 fn leftover_bridge_rules(bridges: &BTreeSet<String>) -> String {
-    let input: String = bridges.iter().map(|bridge| host_input_rules(bridge)).collect();
+    let input: String = bridges.iter().map(|bridge| closed_ports_rule(bridge)).collect();
     let forward = |bridge| format!("        iifname \"{bridge}\" oifname != \"{bridge}\" ct state new counter drop\n");
     let forward: String = bridges.iter().map(forward).collect();
     filter_chains("leftovers", &input, &forward)
@@ -425,10 +432,12 @@ mod tests {
         type filter hook input priority filter; policy accept;
         udp dport 4789 @th,96,24 { 7, 8 } ip saddr != { 10.77.0.2, 10.77.0.3 } counter drop
         udp dport 4789 @th,96,24 { 7, 8 } udp sport != 600-1023 counter drop
-        iifname "pn7" ct state new tcp dport != 53 counter drop
-        iifname "pn7" ct state new udp dport != { 53, 67 } counter drop
-        iifname "pn8" ct state new tcp dport != 53 counter drop
-        iifname "pn8" ct state new udp dport != { 53, 67 } counter drop
+        iifname "pn7" ip daddr 10.90.7.1 meta l4proto { tcp, udp } th dport 53 accept
+        iifname "pn7" ip daddr { 10.90.7.1, 255.255.255.255 } udp dport 67 accept
+        iifname "pn7" ct state new meta l4proto { tcp, udp } counter drop
+        iifname "pn8" ip daddr 10.90.8.1 meta l4proto { tcp, udp } th dport 53 accept
+        iifname "pn8" ip daddr { 10.90.8.1, 255.255.255.255 } udp dport 67 accept
+        iifname "pn8" ct state new meta l4proto { tcp, udp } counter drop
     }
     chain forward {
         type filter hook forward priority filter; policy accept;
@@ -554,7 +563,7 @@ mod tests {
             1450,
         );
         for expected in [
-            "iifname \"pn7\" ct state new tcp dport != 53 counter drop",
+            "iifname \"pn7\" ct state new meta l4proto { tcp, udp } counter drop",
             "iifname \"pn7\" oifname != \"pn7\" ct state new counter drop",
         ] {
             assert!(rules.contains(expected), "{rules}");

@@ -80,6 +80,30 @@ fn a_guest_gets_its_address_from_its_host_and_finds_others_by_name() {
 }
 
 #[test]
+fn a_guest_reaches_a_name_server_only_at_its_gateway() {
+    let mut lab = NetworkLab::new(1);
+    let hidden = NamespaceVm::new("hidden", 0, Some(VAULT), 10);
+    lab.start(&[&hidden]);
+    let gateway = Ipv4Addr::new(10, 90, 9, 1);
+    assert_eq!(
+        resolved(&hidden.space, gateway, "hidden.net9.internal"),
+        Some(hidden.address())
+    );
+
+    let host = &lab.servers[0];
+    let resolver = host.space.socket(host.address, 53);
+    let client = hidden.space.socket(Ipv4Addr::UNSPECIFIED, 0);
+    let arrives = || {
+        client.send_to(b"ask", (host.address, 53)).unwrap();
+        resolver.recv_from(&mut [0; 8]).is_ok()
+    };
+    assert!(!arrives());
+    // Only the rules keep it out.
+    host.space.run("nft", &["flush", "ruleset"]);
+    assert!((0..20).any(|_| arrives()));
+}
+
+#[test]
 fn a_guest_gets_its_address_after_somebody_has_deleted_the_bridge() {
     let mut lab = NetworkLab::new(1);
     let web = NamespaceVm::new("web", 0, Some(7), 10);
