@@ -34,6 +34,8 @@ pub const QEMU_LOG: &str = "qemu.log";
 pub const SEED_ISO: &str = "seed.iso";
 /// The built-in kernel, if the VM boots it.
 pub const KERNEL: &str = "kernel";
+/// The options that other users must not read in QEMU's command line.
+pub const QEMU_CONFIG: &str = "qemu.conf";
 pub const LOCK: &str = "lock";
 pub const START_RECORD: &str = "machine.json";
 pub const FROZEN_MARKER: &str = "frozen";

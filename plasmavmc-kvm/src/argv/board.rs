@@ -5,7 +5,7 @@ use plasmavmc_types::{
 };
 
 use super::disk::SCSI_CONTROLLER_ID;
-use super::option::{ArgvBuilder, QemuObject, path_text};
+use super::option::{ArgvBuilder, QemuObject, machine_config, path_text};
 use super::slots::PciAddress;
 use super::{Accelerator, QemuCapabilities, VmResources};
 use crate::file;
@@ -206,10 +206,22 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), Pr
         }
         arguments.push_option("-initrd", text);
     }
-    if !boot.cmdline.is_empty() {
-        arguments.push_option("-append", boot.cmdline.as_str());
-    }
     Ok(())
+}
+
+/// Every user of the host can read QEMU's arguments, and a kernel's command line may hold secrets. So it goes into
+/// [`file::QEMU_CONFIG`] if it can. Returns the text of that file.
+pub(super) fn write_kernel_cmdline(spec: &VmSpec, arguments: &mut ArgvBuilder) -> Option<String> {
+    let cmdline = &spec.direct_boot.as_ref()?.cmdline;
+    if cmdline.is_empty() {
+        return None;
+    }
+    let config = machine_config("append", cmdline);
+    match config {
+        Some(_) => arguments.push_option("-readconfig", file::QEMU_CONFIG),
+        None => arguments.push_option("-append", cmdline.as_str()),
+    }
+    config
 }
 
 /// QMP, the serial console and the two agents.

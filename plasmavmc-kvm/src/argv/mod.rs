@@ -230,6 +230,8 @@ impl VmResources {
 pub struct CommandLine {
     /// Without the program itself. QEMU has to be started in the VM's runtime directory.
     pub arguments: Vec<String>,
+    /// The text of [`crate::file::QEMU_CONFIG`], if the arguments name that file.
+    pub config: Option<String>,
     /// The PCI addresses in use, needed to plug in devices later.
     pub slots: PciSlots,
 }
@@ -254,6 +256,7 @@ pub fn command_line(
     let mut arguments = ArgvBuilder::default();
     board::write_identity(spec, id, &mut arguments);
     board::write_machine(spec, host, resources, &mut arguments)?;
+    let config = board::write_kernel_cmdline(spec, &mut arguments);
     slots.write_root_ports(|kind, name| needs_io_ports(spec, kind, name), &mut arguments);
     board::write_channels(spec, host, &mut arguments);
     if resources.copies {
@@ -276,7 +279,11 @@ pub fn command_line(
         arguments.push_option("-incoming", "defer");
     }
     let arguments = arguments.into_args();
-    Ok(CommandLine { arguments, slots })
+    Ok(CommandLine {
+        arguments,
+        config,
+        slots,
+    })
 }
 
 fn assign_slots(spec: &VmSpec) -> Result<PciSlots, PreflightError> {

@@ -1,6 +1,6 @@
 //! Writes QEMU's options so that no value can become an option of its own.
 //!
-//! QEMU parses two notations. We use JSON wherever QEMU accepts it, because a value cannot escape from it. In
+//! QEMU parses two notations in its arguments. We use JSON wherever QEMU accepts it, because a value cannot escape from it. In
 //! `key=value,...` a comma ends the value unless it is doubled. Only this file builds either notation, and control
 //! characters are refused before they get here.
 
@@ -10,6 +10,9 @@ use std::path::Path;
 use serde_json::{Map, Value};
 
 use crate::refused::{PreflightError, PreflightReason};
+
+/// QEMU reads the lines of a configuration file into 1024 bytes, with a null byte at the end.
+const MAX_CONFIG_LINE_BYTES: usize = 1023;
 
 /// A list of arguments under construction.
 #[derive(Debug, Default)]
@@ -82,6 +85,16 @@ impl QemuObject {
     pub fn into_value(self) -> Value {
         Value::Object(self.0)
     }
+}
+
+/// The text of a file for `-readconfig` that sets one property of the machine. `None` if that format cannot hold the
+/// value: it has no escapes.
+pub(super) fn machine_config(key: &str, value: &str) -> Option<String> {
+    let line = format!("{key} = \"{value}\"\n");
+    if value.contains('"') || line.len() > MAX_CONFIG_LINE_BYTES {
+        return None;
+    }
+    Some(format!("[machine]\n{line}"))
 }
 
 /// A path as text that QEMU interprets in the same way as we do.

@@ -139,6 +139,9 @@ async fn prepare_and_spawn(
     directory.share_with_qemu(user.as_ref())?;
     share_ceph_configs(&directory.path(), &mut resources.images)?;
     let line = command_line(&spec, id, &plan.capabilities, &resources)?;
+    if let Some(config) = &line.config {
+        directory.write_qemu_config(config)?;
+    }
     let channels = GuestChannels::listen(directory, spec.name.as_str())?;
     let disconnected_nics = resources.incoming.as_ref().map(|it| it.disconnected_nics.clone());
     let record = StartRecord {

@@ -281,6 +281,12 @@ impl RuntimeDirectory {
         write().map_err(io_error("write", &path))
     }
 
+    /// Writes the options that only QEMU may read. Comes after [`Self::share_with_qemu`].
+    pub fn write_qemu_config(&self, text: &str) -> Result<(), RuntimeError> {
+        let path = self.path().join(file::QEMU_CONFIG);
+        crate::file::write_secret(&path, text.as_bytes()).map_err(io_error("write", &path))
+    }
+
     /// Whether the path still leads to this directory.
     fn is_at_path(&self, path: &Path) -> bool {
         let own = rustix::fs::fstat(&self.directory);

@@ -5,7 +5,10 @@ use strict;
 use Fcntl;
 use Socket;
 
-my %target = "@ARGV" =~ /attack\.(\w+)=(\S+)/g;
+# The server keeps the kernel command line out of the arguments. The control run passes the targets there.
+my $config = '';
+if ("@ARGV" =~ /-readconfig (\S+)/) { open my $file, '<', $1 or die "$1: $!"; $config = join '', <$file>; $config =~ tr/"/ / }
+my %target = "@ARGV $config" =~ /attack\.(\w+)=(\S+)/g;
 my ($state, $disk, $vm, $qemu, $server) = @target{qw(state disk vm qemu server)};
 
 sub opens { my ($path, $flags) = @_; sub { sysopen my $file, $path, $flags // O_RDONLY } }

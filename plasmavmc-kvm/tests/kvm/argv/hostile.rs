@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use plasmavmc_kvm::argv::{Accelerator, ImageMedium, ResolvedImage, VmResources, command_line};
+use plasmavmc_kvm::file::QEMU_CONFIG;
 use plasmavmc_kvm::qemu::QemuVersion;
 use plasmavmc_types::{
     BackingImage, Cdrom, DirectBoot, Disk, DiskBus, DiskFormat, DiskLocation, Firmware, PoolName, ShortName, VmName,
@@ -68,7 +69,7 @@ fn arguments(paths: &[String; 5], cmdline: &str) -> Option<Vec<String>> {
 }
 
 fn benign() -> Vec<String> {
-    arguments(&BENIGN.map(str::to_owned), "quiet").unwrap()
+    arguments(&BENIGN.map(str::to_owned), "\"quiet\"").unwrap()
 }
 
 /// The benign value with every benign path replaced, wherever it stands as a value of its own.
@@ -121,8 +122,10 @@ proptest! {
         }
         prop_assert_eq!(found.len(), benign.len());
         for (index, (benign, found)) in benign.into_iter().zip(found).enumerate() {
-            if index == append + 1 {
-                prop_assert_eq!(found, cmdline.clone());
+            if index == append {
+                prop_assert_eq!(found, if cmdline.contains('"') { "-append" } else { "-readconfig" });
+            } else if index == append + 1 {
+                prop_assert_eq!(found, if cmdline.contains('"') { cmdline.as_str() } else { QEMU_CONFIG });
             } else if benign.starts_with('{') {
                 let benign = replaced(serde_json::from_str(&benign).unwrap(), &paths);
                 prop_assert_eq!(serde_json::from_str::<Value>(&found).unwrap(), benign);

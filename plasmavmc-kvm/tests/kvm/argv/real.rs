@@ -12,7 +12,8 @@ use plasmavmc_kvm::argv::{
 use plasmavmc_kvm::qemu::{InstalledQemu, QemuVersion};
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_types::{
-    Disk, DiskFormat, DiskLocation, Display, MacAddress, Nic, NicNetwork, ShortName, VmName, VmSpec, VmSpecFields,
+    DirectBoot, Disk, DiskFormat, DiskLocation, Display, MacAddress, Nic, NicNetwork, ShortName, VmName, VmSpec,
+    VmSpecFields,
 };
 use serde_json::json;
 
@@ -127,6 +128,35 @@ async fn qemu_takes_every_case_and_opens_what_was_meant() {
         taken += 1;
     }
     assert!(taken >= 8, "only {taken} cases were tried");
+}
+
+#[tokio::test]
+async fn a_kernel_gets_its_command_line_unchanged_and_not_from_the_arguments_if_a_file_can_hold_it() {
+    let version = InstalledQemu::find(None).await.unwrap().version();
+    let table = [
+        ("password=a,,b  #c \\ [drive] ä ".to_owned(), true),
+        ("x".repeat(1011), true),
+        ("x".repeat(1012), false),
+        ("a=\"b c\"".to_owned(), false),
+    ];
+    for (cmdline, is_hidden) in table {
+        let root = tempfile::tempdir().unwrap();
+        let kernel = root.path().join("kernel");
+        std::fs::write(&kernel, kernel_header()).unwrap();
+        let mut fields = VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64);
+        fields.direct_boot = Some(DirectBoot {
+            kernel,
+            initrd: None,
+            cmdline: cmdline.clone(),
+        });
+        let spec = VmSpec::new(fields).unwrap();
+        let line = command_line(&spec, id(), &host(version, Accelerator::Tcg), &VmResources::default()).unwrap();
+        assert_eq!(line.to_string().contains(&cmdline), !is_hidden, "{cmdline}");
+        let mut running = RunningQemu::start(&line, &root.path().join("vms")).await;
+        let property = json!({ "path": "/machine", "property": "append" });
+        assert_eq!(running.ask("qom-get", property).await, cmdline);
+        running.quit().await;
+    }
 }
 
 async fn check_disks(case: &ArgvCase, running: &mut RunningQemu) {

@@ -26,6 +26,9 @@ impl RunningQemu {
     pub async fn start(line: &CommandLine, vms: &Path) -> Self {
         let directory = RuntimeDirectory::create(vms, id()).unwrap();
         directory.share_with_qemu(None).unwrap();
+        if let Some(config) = &line.config {
+            directory.write_qemu_config(config).unwrap();
+        }
         let log = directory.path().join(file::QEMU_LOG);
         let child = Command::new("qemu-system-x86_64")
             .args(&line.arguments)
