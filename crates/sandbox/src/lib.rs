@@ -109,7 +109,7 @@ impl Access {
 pub struct Policy {
     /// Paths that do not exist are skipped.
     pub paths: Vec<(PathBuf, Access)>,
-    /// Whether it may open sockets, and use io_uring, which can open them too. Otherwise it cannot fork either.
+    /// Whether it may open sockets. Otherwise it cannot fork either.
     pub has_network: bool,
 }
 

@@ -39,6 +39,9 @@ const KERNEL_CALLS: &[c_long] = &[
     SYS_request_key,
     SYS_syslog,
 ];
+/// A filter cannot see the requests in a ring. They could open the sockets, and make the links and attributes, that are
+/// denied here.
+const IO_URING_CALLS: &[c_long] = &[SYS_io_uring_setup, SYS_io_uring_enter, SYS_io_uring_register];
 /// What these create keeps its memory after the process has ended.
 const SYSTEM_V_CALLS: &[c_long] = &[SYS_shmget, SYS_msgget, SYS_semget];
 /// fchmodat2, setxattrat, removexattrat and file_setattr, which have these numbers on all architectures.
@@ -47,7 +50,6 @@ const NEW_FILE_CALLS: &[c_long] = &[452, 463, 466, 469];
 const IGNORED_CALLS: [c_long; 2] = [SYS_fchmod, SYS_fchown];
 const NOT_FOR_TOOLS: &[c_long] = &[
     SYS_socket,
-    SYS_io_uring_setup,
     #[cfg(target_arch = "x86_64")]
     SYS_fork,
     #[cfg(target_arch = "x86_64")]
@@ -70,7 +72,15 @@ pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
         )?;
         SeccompRule::new(vec![condition])
     };
-    let mut denied = [FILE_CALLS, NEW_FILE_CALLS, KERNEL_CALLS, SYSTEM_V_CALLS, ALIASES].concat();
+    let mut denied = [
+        FILE_CALLS,
+        NEW_FILE_CALLS,
+        KERNEL_CALLS,
+        IO_URING_CALLS,
+        SYSTEM_V_CALLS,
+        ALIASES,
+    ]
+    .concat();
     let mut clones = vec![clone_flag(CLONE_NEWUSER, CLONE_NEWUSER)?];
     if !has_network {
         denied.extend(NOT_FOR_TOOLS);

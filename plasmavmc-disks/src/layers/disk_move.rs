@@ -449,10 +449,9 @@ impl<'a> DiskMover<'a> {
     async fn open_chain(&self, source: &Disk) -> Result<LayerChain, DisksError> {
         let machine = self.machine()?;
         let (qmp, _) = machine.borrow_monitor().await?;
-        let aio = machine.state().borrow().default_aio;
         Ok(LayerChain {
             qmp,
-            disk: moved_disk(source, &self.record.pool).with_default_aio(aio),
+            disk: moved_disk(source, &self.record.pool),
             volume: self.new_volume(source)?,
         })
     }

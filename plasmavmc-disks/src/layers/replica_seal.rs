@@ -82,7 +82,7 @@ impl DiskManager {
         }
         Ok(Some(LayerChain {
             qmp: storage_daemon::monitor(&self.replica_meta_dir(vm, spec).await?, disk).await?,
-            disk: storage_daemon::for_daemon(disk),
+            disk: disk.clone(),
             volume,
         }))
     }

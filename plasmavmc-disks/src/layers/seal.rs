@@ -387,7 +387,7 @@ pub(crate) fn open_chains<'a>(
         let disk = disk.ok_or_else(|| LayerError::NotPluggedIn(desired.name.clone()))?;
         Ok(LayerChain {
             qmp: qmp.clone(),
-            disk: disk.clone().with_default_aio(state.default_aio),
+            disk: disk.clone(),
             volume: paths.volume(desired)?,
         })
     };

@@ -258,10 +258,6 @@ impl InventoryCollector {
                 });
                 match self.provisioner.detect_features(verdict.accelerator).await {
                     Ok(features) => {
-                        if facts.has_kvm() && features.lacks_io_uring() {
-                            let text = "disks are slower without io_uring, which this QEMU or kernel lacks";
-                            facts.limitations.push(text.to_owned());
-                        }
                         facts.processor = Some(features.processor);
                         facts.machine_versions = features.machine_versions;
                     }

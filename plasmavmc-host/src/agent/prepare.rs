@@ -425,8 +425,6 @@ impl Provisioner {
         // So that it can get a replica later, without a restart, also of a first disk that is plugged in.
         let is_replicable = spec.disks.is_empty() || spec.can_be_replicated();
         resources.copies = is_replicable && !spec.own_pools().iter().any(|pool| self.pools.is_shared(pool));
-        let features = self.detect_features(capabilities.accelerator).await;
-        resources.default_aio = features.map(|it| it.default_aio()).unwrap_or_default();
         if spec.os == GuestOs::Windows {
             let rollback = self.cache.read(|view| restore_points(view, *id).rolled_back_by);
             resources.generation_id = Some(rollback.map_or(id.as_uuid(), |by| by.as_uuid()).to_string());

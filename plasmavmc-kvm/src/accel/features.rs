@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_types::{CpuCapabilities, CpuFeatureSet, CpuModel, DiskAio, MachineVersion};
+use plasmavmc_types::{CpuCapabilities, CpuFeatureSet, CpuModel, MachineVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -42,8 +42,6 @@ const QMP_QUERIES: &str = r#"{"execute": "qmp_capabilities"}
 {"execute": "query-cpu-model-expansion", "arguments": {"type": "static", "model": {"name": "max"}}, "id": "features"}
 {"execute": "query-machines", "id": "machines"}
 {"execute": "query-version", "id": "version"}
-{"execute": "blockdev-add", "id": "io_uring", "arguments":
-  {"driver": "file", "node-name": "probe", "filename": "/proc/self/exe", "read-only": true, "locking": "off", "aio": "io_uring"}}
 {"execute": "quit"}
 "#;
 
@@ -52,27 +50,6 @@ pub struct QemuFeatures {
     pub version: QemuVersion,
     pub processor: CpuCapabilities,
     pub machine_versions: Option<RangeInclusive<MachineVersion>>,
-    has_io_uring: bool,
-}
-
-impl QemuFeatures {
-    /// For disks that do not choose. Not Linux AIO, whose submissions can block QEMU while a file grows or a NAS hangs.
-    pub fn default_aio(&self) -> DiskAio {
-        // The query ran as the server's user, who may be exempt from this setting.
-        match self.has_io_uring && !is_io_uring_disabled() {
-            true => DiskAio::IoUring,
-            false => DiskAio::Threads,
-        }
-    }
-
-    /// Whether io_uring is missing although the administrator has not disabled it.
-    pub fn lacks_io_uring(&self) -> bool {
-        !self.has_io_uring && !is_io_uring_disabled()
-    }
-}
-
-fn is_io_uring_disabled() -> bool {
-    std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it.trim() != "0")
 }
 
 /// The result is cached in `cache_file` until the host reboots, or QEMU is replaced.
@@ -136,7 +113,6 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<QemuFeatures
             .collect(),
     };
     Some(QemuFeatures {
-        has_io_uring: answer("io_uring").is_some_and(Value::is_object),
         version: QemuVersion::deserialize(&answer("version")?["qemu"]).ok()?,
         processor,
         machine_versions: machine_versions(

@@ -69,7 +69,6 @@ impl ImageOpenOptions {
         let aio = match self.aio {
             DiskAio::Threads => "threads",
             DiskAio::Native => "native",
-            DiskAio::IoUring => "io_uring",
         };
         // Without `locking`, QEMU silently runs without locks where the file system does not support them.
         let node = QemuObject::block_node(medium.driver(), name)
@@ -283,7 +282,7 @@ pub(super) fn drive_nodes(
     field: &str,
     resources: &VmResources,
 ) -> Result<Vec<QemuObject>, PreflightError> {
-    let mut nodes = disk_nodes(&disk.clone().with_default_aio(resources.default_aio), field, resources)?;
+    let mut nodes = disk_nodes(disk, field, resources)?;
     if resources.copies && is_replicable(disk) {
         nodes.push(top_node_object(disk, &disk_node(&disk.name)));
     }

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{CpuModel, Disk, DiskAio, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
+use plasmavmc_types::{CpuModel, Disk, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::{PreflightError, PreflightReason};
@@ -99,8 +99,6 @@ pub struct VmResources {
     pub incoming: Option<IncomingLayout>,
     /// The host's kernel moves the frames of virtio cards, instead of QEMU's main loop.
     pub vhost_net: bool,
-    /// For disks that do not choose.
-    pub default_aio: DiskAio,
     /// The volumes whose backing layer is still being restored. QEMU reads it through [`crate::file::RESTORE_SOCKET`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restoring: Vec<DiskLocation>,

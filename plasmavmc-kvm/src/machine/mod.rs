@@ -38,7 +38,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_types::{DiskAio, QemuRunState, ShortName, VmSpec};
+use plasmavmc_types::{QemuRunState, ShortName, VmSpec};
 use serde_json::Value;
 
 pub use confine::{SharedUser, qemu_user};
@@ -99,8 +99,6 @@ pub struct MachineState {
     pub disconnected_nics: BTreeSet<ShortName>,
     /// The disks and cards in `spec` that the guest has released or ejected. Their files and taps are still open.
     pub released_devices: BTreeSet<ShortName>,
-    /// See [`crate::argv::VmResources::default_aio`].
-    pub default_aio: DiskAio,
     /// See [`crate::argv::VmResources::copies`].
     pub supports_replicas: bool,
 }

@@ -97,7 +97,6 @@ impl MachineTask {
             spec: Arc::new(record.spec.clone()),
             disconnected_nics: record.disconnected_nics.clone(),
             released_devices: Default::default(),
-            default_aio: record.placed.default_aio,
             supports_replicas: record.placed.copies,
         });
         let mut heartbeat = tokio::time::interval(timeouts::STATUS_POLL_INTERVAL);

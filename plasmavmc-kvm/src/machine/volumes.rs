@@ -15,8 +15,7 @@ impl Machine {
     pub async fn open_volume(&self, qmp: &Qmp, disk: &Disk, resources: &VmResources) -> Result<bool, MachineError> {
         let mut resources = resources.clone();
         share_ceph_configs(&self.channels.directory, &mut resources.images)?;
-        let disk = disk.clone().with_default_aio(self.state.borrow().default_aio);
-        let mut nodes = image_nodes(&disk, &resources)?;
+        let mut nodes = image_nodes(disk, &resources)?;
         nodes.pop();
         let graph = query_block_graph(qmp).await?;
         let was_open = nodes

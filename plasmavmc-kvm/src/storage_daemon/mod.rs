@@ -31,7 +31,7 @@ use plasmavmc_types::{Disk, FileKind};
 pub use listener::{ReplicaListener, can_filter_connections, listen_for_probes, source_address};
 pub use process::{
     LocalExport, ReplicaExport, ReplicaExportParams, attach_backing_layers, close_replica, close_replicas,
-    export_locally, export_replica, for_daemon, list_exports, monitor,
+    export_locally, export_replica, list_exports, monitor,
 };
 pub use stall::StallWatch;
 

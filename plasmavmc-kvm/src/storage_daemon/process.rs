@@ -23,7 +23,7 @@ use crate::qmp::{ConnectError, Qmp};
 use crate::replicas::{ReplicaKey, ReplicaName, failing_node};
 use crate::tool::Tool;
 use plasmavmc_sandbox::Access;
-use plasmavmc_types::{Disk, DiskAio, FileKind};
+use plasmavmc_types::{Disk, FileKind};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -195,14 +195,6 @@ pub async fn export_locally(disk: &Disk, placed: &VmResources, is_written: bool)
     }
 }
 
-/// The disk as a storage daemon opens it. Its sandbox does not allow io_uring.
-pub fn for_daemon(disk: &Disk) -> Disk {
-    Disk {
-        aio: disk.aio.filter(|aio| *aio != DiskAio::IoUring),
-        ..disk.clone()
-    }
-}
-
 /// The volume that the file of a resync is going to replace, or else the file itself.
 fn volume_of(file: &Path) -> PathBuf {
     let name = file.file_name().and_then(|name| FileKind::Sync.parse(name.to_str()?));
@@ -211,7 +203,7 @@ fn volume_of(file: &Path) -> PathBuf {
 
 /// Gives the overlay of a resync its backing layers, and flushes it. `placed` names the whole chain.
 pub async fn attach_backing_layers(qmp: &Qmp, disk: &Disk, placed: &VmResources) -> Result<(), ReplicaError> {
-    let nodes = VerifiedDisk::verify(&for_daemon(disk), placed).await?.block_nodes()?;
+    let nodes = VerifiedDisk::verify(disk, placed).await?.block_nodes()?;
     // Each image and each layer has two nodes. The daemon has the images open.
     if let Some([sealed @ .., _file, overlay, _disk]) = nodes.get(2 * disk.backing.len()..) {
         for node in sealed {
@@ -232,7 +224,7 @@ async fn start(
     keys: Option<&Path>,
 ) -> Result<Child, ReplicaError> {
     let path = placed.disk_path(disk)?;
-    let mut nodes = VerifiedDisk::verify(&for_daemon(disk), placed).await?.block_nodes()?;
+    let mut nodes = VerifiedDisk::verify(disk, placed).await?.block_nodes()?;
     let ceph = placed.ceph(&disk.location);
     let mut tool = match ceph {
         Some(_) => Tool::job(DAEMON_PROGRAM).with_ceph(ceph),

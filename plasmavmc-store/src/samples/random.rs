@@ -53,7 +53,7 @@ prop_compose! {
         cache in select(vec![
             DiskCache::None, DiskCache::Writeback, DiskCache::Writethrough, DiskCache::Directsync, DiskCache::Unsafe,
         ]),
-        aio in select(vec![DiskAio::Threads, DiskAio::Native, DiskAio::IoUring]),
+        aio in select(vec![DiskAio::Threads, DiskAio::Native]),
         discard in select(vec![DiskDiscard::Unmap, DiskDiscard::Ignore]),
         (serial, kept_from, image, iops, bandwidth_mb) in (
             option::of("[A-Za-z0-9]{1,20}"), option::of(any_uuid()), option::of(any_image_name()),

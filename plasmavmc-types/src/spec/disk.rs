@@ -42,7 +42,7 @@ pub struct Disk {
     pub image: Option<ImageName>,
     #[serde(default)]
     pub cache: DiskCache,
-    /// `None`: io_uring on hosts that have it, otherwise threads.
+    /// `None`: threads. Not Linux AIO, whose submissions can block QEMU while a file grows or a NAS hangs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aio: Option<DiskAio>,
     #[serde(default)]
@@ -140,7 +140,7 @@ impl DiskCache {
     }
 }
 
-/// How QEMU does asynchronous disk I/O.
+/// How QEMU does asynchronous disk I/O. Its sandbox does not allow io_uring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiskAio {
@@ -148,7 +148,6 @@ pub enum DiskAio {
     Threads,
     /// Linux AIO. Only with a cache mode that bypasses the page cache.
     Native,
-    IoUring,
 }
 
 /// What happens to space that the guest no longer needs.
@@ -162,14 +161,6 @@ pub enum DiskDiscard {
 }
 
 impl Disk {
-    #[must_use]
-    pub fn with_default_aio(self, default: DiskAio) -> Self {
-        Self {
-            aio: self.aio.or(Some(default)),
-            ..self
-        }
-    }
-
     /// A disk with default values for all other fields.
     pub fn new(name: ShortName, location: DiskLocation, size_mb: u64) -> Self {
         Self {

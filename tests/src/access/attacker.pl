@@ -37,6 +37,21 @@ sub calls_api {
     return;
 }
 
+# Opens a socket with IORING_OP_SOCKET, which seccomp does not see. With the family AF_SMC, it would pass the host's
+# firewall. Not every kernel has that family, so this asks for TCP.
+sub opens_socket_in_ring {
+    my $parameters = "\0" x 120;
+    my $ring = syscall(425, 1, $parameters);
+    return if $ring < 0;
+    my ($tail, $completions) = unpack 'x44 L x52 L', $parameters;
+    my ($queues, $requests) = map { syscall(9, 0, 4096, 3, 1, $ring, $_) } 0, 0x10000000;
+    # Perl cannot write to an address, but the kernel can.
+    my $store = sub { my ($address, $bytes) = @_; pipe my $from, my $to; syswrite $to, $bytes; syscall(0, fileno $from, $address, length $bytes) };
+    $store->($requests, pack 'C x3 l Q', 45, AF_INET, SOCK_STREAM);
+    $store->($queues + $tail, pack 'L', 1);
+    syscall(426, $ring, 1, 1, 1, 0, 0) == 1 && unpack('x8 l', unpack 'P16', pack 'Q', $queues + $completions) >= 0;
+}
+
 my %attempts = (
     'read the cluster key' => opens("$state/tls/ca.key"),
     'read the key through the server' => opens("/proc/$server/root$state/tls/ca.key"),
@@ -78,6 +93,7 @@ my %attempts = (
     'create a file in /tmp' => creates("/tmp/planted-$$"),
     'create a file in its own directory' => creates('planted'),
 ) if syscall(444, 0, 0, 1) > 0;
+$attempts{'open a socket through io_uring'} = \&opens_socket_in_ring if $target{io_uring};
 
 $| = 1;
 for my $name (%target ? sort keys %attempts : ()) {

@@ -75,8 +75,15 @@ async fn start_victim(cluster: &NamespaceCluster) -> Result<String> {
         ("socket", plasmavmc_types::local_socket_name(api).replace('\0', "")),
         ("address", api.ip().to_string()),
         ("port", api.port().to_string()),
+        ("io_uring", u8::from(has_io_uring()).to_string()),
     ];
     Ok(targets.map(|(name, value)| format!("attack.{name}={value}")).join(" "))
+}
+
+/// Where the machine itself forbids io_uring, the attempt would also fail without the sandbox.
+fn has_io_uring() -> bool {
+    let is_enabled = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == "0\n");
+    is_enabled && status_field(std::process::id(), "Seccomp:").is_ok_and(|mode| mode == "0")
 }
 
 /// Returns the user of a process, if it is unprivileged and has a seccomp filter.

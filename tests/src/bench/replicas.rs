@@ -18,7 +18,7 @@ use plasmavmc_kvm::qmp::connect_oob;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{ReplicaExportParams, ReplicaListener};
-use plasmavmc_types::{Disk, DiskAio, DiskLocation, FileKind, VmName, VmSpec, VmSpecFields};
+use plasmavmc_types::{Disk, DiskLocation, FileKind, VmName, VmSpec, VmSpecFields};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
@@ -103,7 +103,7 @@ impl DiskCopy {
     }
 
     async fn start_qemu(&self, replica: Option<&Self>) -> Result<BenchQemu> {
-        let disk = self.disk.clone().with_default_aio(DiskAio::IoUring);
+        let disk = self.disk.clone();
         let nodes = VerifiedDisk::verify(&disk, &self.placed).await?.block_nodes()?;
         BenchQemu::start(self.directory(), &disk, nodes, replica).await
     }

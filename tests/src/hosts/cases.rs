@@ -66,7 +66,7 @@ fn witness_guide(cluster: &Cluster, _: &mut Report) -> Result<()> {
 
 fn sandbox(cluster: &Cluster, _: &mut Report) -> Result<()> {
     cluster
-        .run(cluster.db_host()?, "check_qemu; disable_io_uring; exceed_memory_limit")
+        .run(cluster.db_host()?, "check_qemu; exceed_memory_limit")
         .map(drop)
 }
 

@@ -59,18 +59,6 @@ check_qemu() {
     says '^1000$' cat /sys/fs/cgroup/plasmavmc.slice/cpu.weight
 }
 
-# Only since Linux 6.6.
-disable_io_uring() {
-    local setting=/proc/sys/kernel/io_uring_disabled
-    grep -q '"aio":"io_uring"' /proc/$(qemu_of db)/cmdline
-    [[ -e $setting ]] || return 0
-    echo 2 >$setting
-    bare plain --host $HOSTNAME --replicas 1 --disk pool=default,size=8M
-    echo 0 >$setting
-    grep -q '"aio":"threads"' /proc/$(qemu_of plain)/cmdline
-    plasmavmc vm delete plain --force
-}
-
 exceed_memory_limit() {
     bare greedy --host $HOSTNAME --restart never --tpm --replicas 1 --disk pool=default,size=8M
     echo 1M >/sys/fs/cgroup$(cut -d: -f3 /proc/$(qemu_of greedy)/cgroup)/memory.max

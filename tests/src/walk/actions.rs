@@ -237,9 +237,7 @@ impl Lane<'_> {
 
     pub fn create(&mut self) -> Step {
         // Only what is in the page cache can be lost by a missing flush.
-        let caches = ["none", "writeback", "none,aio=threads", "writeback,aio=threads"];
-        // Only without io_uring can the flushes of a QEMU be made to fail.
-        let cache = self.one_of(&caches[..if self.walk.options.without_disk_faults { 2 } else { 4 }]);
+        let cache = self.one_of(&["none", "writeback"]);
         let (name, (disks, flags)) = (self.subject.name.clone(), self.subject.kind.flags(cache));
         disks.iter().for_each(|disk| self.subject.ledger.add_disk(disk));
         let stopped = self.one_of(&["", "", "", "", "--stopped"]);

@@ -214,7 +214,7 @@ impl<'a> Victim<'a> {
         Ok(false)
     }
 
-    /// ext4 refuses every write to an immutable file, also through descriptors that are open, and through io_uring.
+    /// ext4 refuses every write to an immutable file, also through descriptors that are open.
     fn fail_writes(&self, hold: Duration) -> Result<()> {
         let files = self.files(self.host);
         let files: Vec<File> = files.iter().flat_map(|it| File::open(&it.path)).collect();
@@ -232,8 +232,7 @@ impl<'a> Victim<'a> {
         Ok(())
     }
 
-    /// strace fails the flushes of the server, and of the programs that have these files open. It cannot reach those
-    /// that a QEMU makes through io_uring.
+    /// strace fails the flushes of the server, and of the programs that have these files open.
     fn fail_flushes(&self, hold: Duration) -> Result<()> {
         let cluster = self.walk.world.cluster;
         let (outside, inside) = (

@@ -50,7 +50,7 @@ network private; appliances such as haos have their own. With --image, log in wi
   iops=N                  maximum I/O operations per second
   bandwidth=SIZE          maximum bytes per second: 50M is 50 MiB/s
   name= format=qcow2|raw bus=virtio-blk|virtio-scsi|sata readonly serial=
-  cache=none|writeback|writethrough|directsync|unsafe aio=auto|threads|native|io-uring
+  cache=none|writeback|writethrough|directsync|unsafe aio=auto|threads|native
   discard=unmap|ignore
 
 --nic options (comma-separated):

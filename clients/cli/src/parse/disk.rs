@@ -47,7 +47,6 @@ const AIO_MODES: &[(&str, DiskAio)] = &[
     ("auto", DiskAio::Auto),
     ("threads", DiskAio::Threads),
     ("native", DiskAio::Native),
-    ("io-uring", DiskAio::IoUring),
 ];
 const DISCARD_MODES: &[(&str, DiskDiscard)] = &[("unmap", DiskDiscard::Unmap), ("ignore", DiskDiscard::Ignore)];
 

@@ -40,7 +40,7 @@ fn other(path: &str, field: &FieldDescriptor, now: &Value) -> Option<Value> {
         "nics.bridge" | "nics.any_mac" | "nics.vlans" => return None,
         "nics.extra_addresses" => "10.90.1.201",
         "ha" => return Some(Value::EnumNumber(api::HaPolicy::Off.into())),
-        "disks.aio" => return Some(Value::EnumNumber(api::DiskAio::IoUring.into())),
+        "disks.aio" => return Some(Value::EnumNumber(api::DiskAio::Threads.into())),
         "memory_mb" | "disks.size_mb" => "640",
         "vcpus" | "cpu.sockets" | "replicas" if now.as_u32() == Some(2) => "4",
         "cpu.sockets" | "replicas" => "2",

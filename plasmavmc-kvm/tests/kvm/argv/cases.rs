@@ -103,7 +103,6 @@ fn read(path: &Path, images: &str) -> ArgvCase {
         pci: Default::default(),
         generation_id: None,
         vhost_net: false,
-        default_aio: Default::default(),
         incoming: None,
         images: file.placed.images,
         taps: file.placed.taps,

@@ -160,7 +160,6 @@ impl SpecReader<'_> {
             api::DiskAio::Unspecified | api::DiskAio::Auto => None,
             api::DiskAio::Threads => Some(DiskAio::Threads),
             api::DiskAio::Native => Some(DiskAio::Native),
-            api::DiskAio::IoUring => Some(DiskAio::IoUring),
         }
     }
 

@@ -223,7 +223,6 @@ fn disk_to_api(disk: &Disk) -> api::Disk {
             None => api::DiskAio::Auto,
             Some(DiskAio::Threads) => api::DiskAio::Threads,
             Some(DiskAio::Native) => api::DiskAio::Native,
-            Some(DiskAio::IoUring) => api::DiskAio::IoUring,
         }
         .into(),
         discard: match disk.discard {

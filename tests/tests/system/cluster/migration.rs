@@ -153,11 +153,6 @@ mod slow {
             for expected in ["avx2=off,aes=on", r#""mq":true"#, "usb-tablet"] {
                 ensure!(arguments.contains(expected), "no {expected} in {arguments}");
             }
-            if std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == "0\n")
-                && std::fs::read_to_string("/proc/self/status")?.contains("Seccomp:\t0")
-            {
-                ensure!(arguments.contains(r#""aio":"io_uring""#), "{arguments}");
-            }
 
             typed(cluster, "vm update tuned --vcpus 1 --set machine=q35", true, "").await?;
             let spec = cluster.client(0)?.get_vm("tuned").await?.spec.unwrap_or_default();

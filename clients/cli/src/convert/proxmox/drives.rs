@@ -18,7 +18,8 @@ const BUSES: [(&str, &str); 4] = [
     ("ide", "sata"),
 ];
 const CACHE_MODES: [&str; 5] = ["none", "writeback", "writethrough", "directsync", "unsafe"];
-const AIO_MODES: [&str; 3] = ["threads", "native", "io_uring"];
+/// Without io_uring, which the sandbox forbids. Such a disk gets the default.
+const AIO_MODES: [&str; 2] = ["threads", "native"];
 /// Properties on which nothing depends here. The import of an image finds out the rest.
 const IGNORED_PROPERTIES: &[&str] = &[
     "backup",
