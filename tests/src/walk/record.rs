@@ -56,6 +56,7 @@ pub struct Report {
     pub lost_writes: u64,
     pub double_runs: u64,
     pub wrong_points: u64,
+    pub crashes: u64,
     /// Late answers while the machine was overloaded.
     pub overloaded: Vec<String>,
     pub pairs_met: usize,
@@ -110,6 +111,7 @@ impl Record {
             report.lost_writes += u64::from(category == Category::LostWrite);
             report.double_runs += u64::from(category == Category::DoubleRun);
             report.wrong_points += u64::from(category == Category::WrongPoint);
+            report.crashes += u64::from(category == Category::Crash);
             report.findings.push(finding);
         });
     }

@@ -214,6 +214,21 @@ pub fn logs(lab: &Path) -> impl Iterator<Item = (String, PathBuf)> {
     })
 }
 
+/// Whether a line of a log tells of a panic, or of a QEMU that has ended by a signal that no fault sends.
+fn is_crash(line: &str) -> bool {
+    use rustix::process::Signal;
+    let signals = [
+        Signal::ABORT,
+        Signal::SEGV,
+        Signal::BUS,
+        Signal::ILL,
+        Signal::FPE,
+        Signal::SYS,
+    ];
+    let names_signal = |signal: &Signal| line.contains(&format!("Signal({})", signal.as_raw()));
+    line.contains("panicked") || signals.iter().any(names_signal)
+}
+
 pub struct World<'a> {
     pub cluster: &'a NamespaceCluster,
     pub ceph: Option<CephLab>,
@@ -440,9 +455,22 @@ impl<'a> World<'a> {
         for (name, log) in logs(self.cluster.lab().directory()) {
             let text = std::fs::read(log).unwrap_or_default();
             let text = String::from_utf8_lossy(&text);
-            if let Some(line) = text.lines().find(|line| line.contains("panicked")) {
+            if let Some(line) = text.lines().find(|line| is_crash(line)) {
                 self.record.report(Category::Crash, "", &format!("{name}: {line}"));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_kvm::machine::QemuPhase;
+    use plasmavmc_types::QemuExit;
+
+    #[test]
+    fn a_qemu_that_aborts_is_a_crash_and_one_that_is_killed_is_not() {
+        let line = |signal| format!("QEMU exited cause={:?}", QemuPhase::Gone(QemuExit::Signal(signal)));
+        assert!(super::is_crash(&line(6)) && super::is_crash(&line(11)));
+        assert!(!super::is_crash(&line(9)));
     }
 }

@@ -1,7 +1,7 @@
 //! Two short walks, whose seeds are fixed. `cargo xtask prove walk` draws new ones.
 //!
-//! They fail on wrong data and on double runs. Other findings are printed, and fail only `prove`: the timing differs
-//! in each run, so they would fail a change that has nothing to do with them.
+//! They fail on wrong data, double runs, panics and aborts. Other findings are printed, and fail only `prove`: the timing
+//! differs in each run, so they would fail a change that has nothing to do with them.
 
 use plasmavmc_tests::walk::{Options, run};
 
@@ -18,7 +18,7 @@ fn walk(seed: u64, world: &str) {
     };
     let report = run(&options).unwrap();
     assert!(report.world.starts_with(world), "{}", report.world);
-    let broken_promises = report.lost_writes + report.double_runs + report.wrong_points;
+    let broken_promises = report.lost_writes + report.double_runs + report.wrong_points + report.crashes;
     assert_eq!(broken_promises, 0, "{:#?}", report.findings);
     assert!(report.faults > 0 && report.acked > 0 && report.boots > 0, "{report:?}");
 }
