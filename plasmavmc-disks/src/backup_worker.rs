@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::cgroups;
@@ -14,7 +16,7 @@ use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::preflight::host_memory_mb;
 use plasmavmc_sandbox::ChildSetup;
 use plasmavmc_store::clock::next_tick;
-use plasmavmc_types::{Inventory, Reason, Repository};
+use plasmavmc_types::{Inventory, Reason, Repository, RepositoryFault, RepositoryFaults};
 use rustix::process::Resource;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -36,29 +38,86 @@ const HEADER_LIMIT: AnswerLimit = AnswerLimit {
 /// For all files of a backup together.
 const MAX_MANIFEST_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
 const MAX_MANIFEST_FILES: usize = 1024;
-/// The lowest memory limit of a worker. The index of a repository takes some hundred MB for each TB.
-const MIN_MEMORY_MB: u64 = 2048;
 const CACHE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The faults that workers have found and that are not stored yet, by the address of their repository. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct FaultInbox(Arc<Mutex<BTreeMap<String, RepositoryFaults>>>);
+
+impl FaultInbox {
+    pub fn add(&self, url: &str, faults: impl IntoIterator<Item = RepositoryFault>) {
+        self.0.lock().entry(url.to_owned()).or_default().extend(faults);
+    }
+
+    pub fn take(&self) -> BTreeMap<String, RepositoryFaults> {
+        std::mem::take(&mut self.0.lock())
+    }
+}
+
+/// What a host gives to its workers.
+#[derive(Debug, Clone, Default)]
+pub struct WorkerSetup {
+    /// The directory for copies of the metadata of repositories. `None`: everything is read from the target.
+    pub cache: Option<PathBuf>,
+    pub faults: FaultInbox,
+}
+
+impl WorkerSetup {
+    /// For work that has to show what the target itself has.
+    pub fn without_cache(&self) -> Self {
+        Self {
+            cache: None,
+            faults: self.faults.clone(),
+        }
+    }
+}
 
 /// One request to a repository. Dropping it kills the process, which does the repository no harm.
 #[derive(Debug)]
 pub struct BackupWorker {
     _child: Child,
     input: ChildStdin,
-    output: BufReader<ChildStdout>,
+    output: WorkerOutput,
+}
+
+#[derive(Debug)]
+struct WorkerOutput {
+    pipe: BufReader<ChildStdout>,
+    url: String,
+    faults: FaultInbox,
+}
+
+impl WorkerOutput {
+    /// `None`: the frame was no answer.
+    async fn read(&mut self) -> Result<Option<(WorkerFrame, Vec<u8>)>, Rejection> {
+        match read_frame(&mut self.pipe).await? {
+            (WorkerFrame::Alive, _) => {}
+            (WorkerFrame::Fault(fault), _) => self.faults.add(&self.url, [fault]),
+            answer => return Ok(Some(answer)),
+        }
+        Ok(None)
+    }
+
+    async fn next_answer(&mut self) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
+        loop {
+            if let Some(answer) = self.read().await? {
+                return Ok(answer);
+            }
+        }
+    }
 }
 
 impl BackupWorker {
-    /// Work that checks or prunes a repository gets no `cache`.
     pub async fn start(
         repository: &Repository,
-        cache: Option<&Path>,
+        setup: &WorkerSetup,
         request: WorkerRequest,
     ) -> Result<Self, Rejection> {
-        let mut worker = Self::spawn().await.map_err(worker_error)?;
+        let child = Self::spawn().await.map_err(worker_error)?;
+        let mut worker = Self::connect(child, &repository.url, &setup.faults).map_err(worker_error)?;
         let request = WorkerFrame::Request {
             repository: repository.clone(),
-            cache: cache.map(Path::to_owned),
+            cache: setup.cache.clone(),
             request,
         };
         worker.send(&request, &[]).await?;
@@ -66,12 +125,12 @@ impl BackupWorker {
     }
 
     /// Starts the program, which is beside this one.
-    async fn spawn() -> io::Result<Self> {
+    async fn spawn() -> io::Result<Child> {
         let program = std::env::current_exe()?.with_file_name(WORKER_PROGRAM);
         if !program.is_file() {
             return Err(io::Error::other(format!("{} is not installed", program.display())));
         }
-        let mut child = worker_command(&program)?
+        worker_command(&program)?
             .arg("worker")
             // With it, rustic puts a backtrace into each of its messages.
             .env_remove("RUST_BACKTRACE")
@@ -79,23 +138,30 @@ impl BackupWorker {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .launch()
-            .await?;
+            .await
+    }
+
+    fn connect(mut child: Child, url: &str, faults: &FaultInbox) -> io::Result<Self> {
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (input, output) = pipes.ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
         Ok(Self {
             _child: child,
             input,
-            output: BufReader::new(output),
+            output: WorkerOutput {
+                pipe: BufReader::new(output),
+                url: url.to_owned(),
+                faults: faults.clone(),
+            },
         })
     }
 
     /// Carries out a request without an answer.
     pub async fn run_request(
         repository: &Repository,
-        cache: Option<&Path>,
+        setup: &WorkerSetup,
         request: WorkerRequest,
     ) -> Result<(), Rejection> {
-        match Self::start(repository, cache, request).await?.receive_frame().await?.0 {
+        match Self::start(repository, setup, request).await?.receive_frame().await?.0 {
             WorkerFrame::Done => Ok(()),
             other => Err(unexpected_frame(&other)),
         }
@@ -113,25 +179,23 @@ impl BackupWorker {
             tokio::select! {
                 biased;
                 written = &mut written => if written.is_ok() { return Ok(()) } else { break },
-                filled = timeout(IDLE_TIMEOUT, self.output.fill_buf()) => {
+                filled = timeout(IDLE_TIMEOUT, self.output.pipe.fill_buf()) => {
                     filled.map_err(timeout_error)?.map_err(worker_error)?;
                 }
             }
-            if let (other, _) = read_frame(&mut self.output).await?
-                && other != WorkerFrame::Alive
-            {
+            if let Some((other, _)) = self.output.read().await? {
                 return Err(unexpected_frame(&other));
             }
         }
-        Err(unexpected_frame(&receive_frame(&mut self.output).await?.0))
+        Err(unexpected_frame(&self.output.next_answer().await?.0))
     }
 
     pub async fn receive_frame(&mut self) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
-        receive_frame(&mut self.output).await
+        self.output.next_answer().await
     }
 
-    pub async fn list(repository: &Repository, cache: Option<&Path>) -> Result<Inventory, Rejection> {
-        match Self::start(repository, cache, WorkerRequest::List)
+    pub async fn list(repository: &Repository, setup: &WorkerSetup) -> Result<Inventory, Rejection> {
+        match Self::start(repository, setup, WorkerRequest::List)
             .await?
             .receive_frame()
             .await?
@@ -152,10 +216,10 @@ impl BackupWorker {
     /// Returns all of a backup except its disks, and a worker that reads those.
     pub async fn open_backup(
         repository: &Repository,
-        cache: Option<&Path>,
+        setup: &WorkerSetup,
         id: &str,
     ) -> Result<(Self, BackupManifest), Rejection> {
-        let mut worker = Self::start(repository, cache, WorkerRequest::Read { id: id.to_owned() }).await?;
+        let mut worker = Self::start(repository, setup, WorkerRequest::Read { id: id.to_owned() }).await?;
         let manifest = worker.read_manifest().await?;
         Ok((worker, manifest))
     }
@@ -223,7 +287,10 @@ impl BackupWorker {
 }
 
 /// Takes the room back that a worker was to leave for the server's own data. Runs until it is dropped.
-pub(crate) async fn limit_cache(cache: &Path) {
+pub(crate) async fn limit_cache(setup: &WorkerSetup) {
+    let Some(cache) = &setup.cache else {
+        return std::future::pending().await;
+    };
     let mut has_failed = false;
     loop {
         // A cache that cannot be emptied must not end every later backup.
@@ -260,9 +327,8 @@ async fn empty_cache_if_short(cache: &Path, min_room: u64, ends_workers: bool) -
     killed
 }
 
-/// A repository chooses how much memory its key and its index take, so a worker gets only a part of the host's.
 fn memory_limit_mb() -> u64 {
-    (host_memory_mb("/proc/meminfo".as_ref()).unwrap_or(0) / 4).max(MIN_MEMORY_MB)
+    plasmavmc_backup_protocol::memory_limit_mb(host_memory_mb("/proc/meminfo".as_ref()).unwrap_or(0))
 }
 
 /// Only its cgroup ranks a worker behind the guests. Each request derives the key of its repository first, which takes
@@ -289,7 +355,7 @@ pub fn repository_error(error: BackupError) -> Rejection {
         BackupError::NoBackup(_) => Reason::BackupNotFound,
         // Not "unavailable": clients would ask the next server, for the same target.
         BackupError::Hangs(_) | BackupError::Target(_) => Reason::TargetFails,
-        BackupError::Damaged(_) => Reason::RepositoryDamaged,
+        BackupError::Damaged(_) | BackupError::Faulty(_) => Reason::RepositoryDamaged,
         BackupError::Worker(_) => Reason::WorkerFailed,
     };
     rejection(reason, error.to_string())
@@ -305,15 +371,6 @@ fn worker_error(cause: impl ToString) -> Rejection {
 
 fn timeout_error(_: Elapsed) -> Rejection {
     worker_error(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
-}
-
-async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
-    loop {
-        match read_frame(output).await? {
-            (WorkerFrame::Alive, _) => {}
-            other => return Ok(other),
-        }
-    }
 }
 
 async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerFrame, Vec<u8>), Rejection> {
@@ -373,12 +430,8 @@ mod tests {
             std::fs::write(file.path(), answer).unwrap();
             let mut cat = Command::new("cat");
             cat.arg(file.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
-            let mut child = cat.kill_on_drop(true).spawn().unwrap();
-            let mut worker = BackupWorker {
-                input: child.stdin.take().unwrap(),
-                output: BufReader::new(child.stdout.take().unwrap()),
-                _child: child,
-            };
+            let child = cat.kill_on_drop(true).spawn().unwrap();
+            let mut worker = BackupWorker::connect(child, "", &FaultInbox::default()).unwrap();
             assert_eq!(worker.read_manifest().await.is_ok(), fits, "{count} files");
         }
     }

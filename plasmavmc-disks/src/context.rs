@@ -45,8 +45,7 @@ pub struct DiskContext {
     pub images: ImageManager,
     pub cache: Cache,
     pub vm_locks: Arc<VmDiskLocks>,
-    /// The directory for copies of the metadata of backup repositories.
-    pub backup_cache: std::path::PathBuf,
+    pub backup_workers: crate::backup_worker::WorkerSetup,
     /// The settings of the server with these names.
     pub storage_address: Option<IpAddr>,
     pub replica_ports: RangeInclusive<u16>,

@@ -6,7 +6,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Author, LabelKey, LabelValue, OperationId, ShortName, VmId, VmName, VmSpec};
+use crate::{Author, LabelKey, LabelValue, OperationId, RepositoryFaults, ShortName, VmId, VmName, VmSpec};
 
 /// How to open a repository in restic's format.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -64,9 +64,10 @@ pub struct BackupTarget {
     /// When a host last began the weekly check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checked_at_ms: Option<u64>,
-    /// Why the last pruning or check has failed.
-    #[serde(default)]
-    pub problem: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<MaintenanceFailure>,
+    #[serde(default, skip_serializing_if = "RepositoryFaults::is_empty")]
+    pub faults: RepositoryFaults,
     /// Why it could not be opened when a host last looked for the owners of its VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<String>,
@@ -74,6 +75,20 @@ pub struct BackupTarget {
     pub watch: Option<TargetWatch>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rehearsal: Option<RehearsalResult>,
+}
+
+/// Why the last pruning or check of a target has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MaintenanceFailure {
+    pub was_pruning: bool,
+    pub text: String,
+}
+
+impl fmt::Display for MaintenanceFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let work = if self.was_pruning { "pruning" } else { "check" };
+        write!(f, "its {work} failed: {}", self.text)
+    }
 }
 
 /// How this cluster looks after the backups that another one writes.

@@ -31,6 +31,7 @@ mod ports;
 mod reason;
 mod reference;
 mod replicas;
+mod repository_faults;
 mod snapshots;
 mod spec;
 mod state;
@@ -45,7 +46,8 @@ mod vms;
 pub use access::Role;
 pub use address::{Address, GROUP_SOCKET_NAME, SYSTEM_RUN_DIR, local_socket_name};
 pub use backups::{
-    Backup, BackupManifest, BackupPlan, BackupTarget, RehearsalResult, Repository, Retention, TargetWatch,
+    Backup, BackupManifest, BackupPlan, BackupTarget, MaintenanceFailure, RehearsalResult, Repository, Retention,
+    TargetWatch,
 };
 pub use cpu_features::CpuFeatureSet;
 pub use devices::{
@@ -80,6 +82,7 @@ pub use ports::{HostPort, PortPurpose, PortReport, REPLICA_PORTS, VXLAN_PORT, WI
 pub use reason::{Code, Reason};
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
+pub use repository_faults::{RepositoryFault, RepositoryFaults};
 pub use snapshots::{
     BackupFailure, BackupState, BootTestedBackup, Consistency, DiskCopy, DiskMove, DiskMovePhase, LastBackup,
     LiveRestore, ReplacedDisks, RestorePoints, ResyncProgress, ScrubReport, Snapshot, SnapshotLineage,

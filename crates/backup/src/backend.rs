@@ -1,6 +1,6 @@
-//! The storage backend of a repository. Every access to it is monitored.
+//! The storage of a repository. Every access to it is monitored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -10,25 +10,28 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_types::Repository;
-use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::cache::MetadataCache;
-use crate::error::{backend_error, error_message, from_rustic};
-use crate::lock::LockStore;
 use crate::rest::RestBackend;
+use crate::storage::{Directory, Extent, FileKind, Listing};
 use crate::watchdog::TargetWatchdog;
 
+enum Storage {
+    Directory(Directory),
+    Rest(RestBackend),
+}
+
 pub struct MonitoredBackend {
-    inner: Box<dyn WriteBackend>,
-    store: LockStore,
+    storage: Storage,
+    location: String,
     cache: Option<MetadataCache>,
     pub watchdog: Arc<TargetWatchdog>,
     /// A snapshot that was not written yet: see [`Self::commit_snapshot`].
     pending_snapshot: Mutex<Option<(Id, BytesList)>>,
-    /// Files that are left out of lists.
-    pub hidden: Mutex<BTreeSet<Id>>,
+    /// rustic believes every file, and fails at the first that it cannot decode. So it sees only those that were checked.
+    shown_to_rustic: Mutex<BTreeMap<FileKind, Listing>>,
     _rclone: Option<Rclone>,
 }
 
@@ -40,164 +43,188 @@ impl MonitoredBackend {
     ) -> Result<Self, BackupError> {
         let url = repository.url.as_str();
         let mut rclone = None;
-        let store = if url.starts_with('/') {
-            LockStore::Directory(url.into())
+        let storage = if url.starts_with('/') {
+            Storage::Directory(Directory { root: url.into() })
         } else if let Some(url) = url.strip_prefix("rest:") {
-            LockStore::Rest(RestBackend::new(url, &watchdog.uploads)?)
+            Storage::Rest(RestBackend::new(url, &watchdog.uploads)?)
         } else {
             let remote = RcloneRemote::parse(url).ok_or_else(|| BackupError::Address(repository.redacted_url()))?;
             let (started, url) = watchdog.track_access(|| Rclone::start(remote, &repository.credentials))?;
             rclone = Some(started);
-            LockStore::Rest(RestBackend::new(&url, &watchdog.uploads)?)
-        };
-        let inner: Box<dyn WriteBackend> = match &store {
-            LockStore::Directory(_) => Box::new(LocalBackend::new(url, None).map_err(from_rustic)?),
-            LockStore::Rest(rest) => Box::new(rest.clone()),
+            Storage::Rest(RestBackend::new(&url, &watchdog.uploads)?)
         };
         Ok(Self {
-            inner,
-            store,
+            storage,
+            location: repository.redacted_url(),
             cache,
             watchdog,
             pending_snapshot: Mutex::default(),
-            hidden: Mutex::default(),
+            shown_to_rustic: Mutex::default(),
             _rclone: rclone,
         })
     }
 
-    /// The cache, if it keeps all files of this kind.
-    fn cache_for(&self, kind: FileType) -> Option<&MetadataCache> {
-        self.cache
-            .as_ref()
-            .filter(|_| matches!(kind, FileType::Index | FileType::Snapshot))
+    pub fn show_to_rustic(&self, kind: FileKind, files: Listing) {
+        self.shown_to_rustic.lock().insert(kind, files);
     }
 
-    pub fn lock_store(&self) -> LockStore {
-        self.store.clone()
+    pub fn has_config(&self) -> Result<bool, BackupError> {
+        Ok(!self.list(FileKind::Config)?.is_empty())
     }
 
     /// The time of the file of a snapshot. `None`: the target does not tell.
     pub fn received_at_ms(&self, snapshot: &str) -> std::io::Result<Option<u64>> {
-        let LockStore::Directory(root) = &self.store else {
+        let Storage::Directory(directory) = &self.storage else {
             return Ok(None);
         };
-        let file = root.join(FileType::Snapshot.dirname()).join(snapshot);
+        let file = directory.root.join(FileKind::Snapshot.directory()).join(snapshot);
         let time = self.watchdog.track_access(|| file.metadata()?.modified())?;
         let since = time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Ok(Some(u64::try_from(since.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Writes the snapshot that rustic has made. Only then does the backup exist.
-    pub fn commit_snapshot(&self) -> Result<(), BackupError> {
+    /// Writes the snapshot that rustic has made, and returns its id. Only then does the backup exist.
+    pub fn commit_snapshot(&self) -> Result<Id, BackupError> {
         let held = self.pending_snapshot.lock().take();
         let (id, content) = held.ok_or_else(|| BackupError::Worker("no snapshot was written".to_owned()))?;
         // A directory that was unmounted meanwhile takes files all the same.
-        if self.list(FileType::Config).map_err(from_rustic)?.is_empty() {
-            return Err(BackupError::NoRepository(self.location()));
+        if !self.has_config()? {
+            return Err(BackupError::NoRepository(self.location.clone()));
         }
         self.watchdog.fatal_error().map_or(Ok(()), Err)?;
-        self.write(FileType::Snapshot, &id, content).map_err(from_rustic)
+        self.write(FileKind::Snapshot, &id, &content.slice().concat())?;
+        Ok(id)
     }
 
-    fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {
-        let written = self.watchdog.track_fallible_access(|| {
-            // A directory takes a whole file at once, so only the average can be limited.
-            for part in content
-                .slice()
-                .iter()
-                .filter(|_| matches!(self.store, LockStore::Directory(_)))
-            {
-                std::io::copy(&mut self.watchdog.uploads.pace(&part[..]), &mut std::io::sink())
-                    .map_err(|error| backend_error(error.to_string()))?;
+    pub fn list(&self, kind: FileKind) -> Result<Listing, BackupError> {
+        let listed = self.watchdog.track_access(|| match &self.storage {
+            Storage::Directory(directory) => directory.list(kind),
+            Storage::Rest(rest) => rest.list(kind),
+        })?;
+        if let Some(cache) = &self.cache {
+            cache.retain(kind, &listed);
+        }
+        Ok(listed)
+    }
+
+    fn fetch(&self, kind: FileKind, id: &Id, part: Option<Extent>) -> Result<Option<Vec<u8>>, BackupError> {
+        self.watchdog.track_access(|| match &self.storage {
+            Storage::Directory(directory) => directory.read(kind, id, part),
+            Storage::Rest(rest) => rest.read(kind, id, part),
+        })
+    }
+
+    /// `None`: there is no such file.
+    pub fn read(&self, kind: FileKind, id: &Id) -> Result<Option<Vec<u8>>, BackupError> {
+        let fetch = || self.fetch(kind, id, None);
+        match &self.cache {
+            Some(cache) if matches!(kind, FileKind::Index | FileKind::Snapshot) => cache.read(kind, id, fetch),
+            _ => fetch(),
+        }
+    }
+
+    /// A part of a pack. It is shorter if the pack ends early. Packs with directories are cached.
+    pub fn read_part(&self, pack: &Id, part: Extent, has_trees: bool) -> Result<Option<Vec<u8>>, BackupError> {
+        if has_trees
+            && let Some(cache) = &self.cache
+            && let Some(content) = cache.read_part(pack, part, || self.fetch(FileKind::Pack, pack, None))
+        {
+            return Ok(Some(content));
+        }
+        self.fetch(FileKind::Pack, pack, Some(part))
+    }
+
+    pub fn write(&self, kind: FileKind, id: &Id, content: &[u8]) -> Result<(), BackupError> {
+        self.watchdog.track_access(|| match &self.storage {
+            Storage::Directory(directory) => {
+                // A directory takes a whole file at once, so only the average can be limited.
+                if kind == FileKind::Pack {
+                    std::io::copy(&mut self.watchdog.uploads.pace(content), &mut std::io::sink())?;
+                }
+                directory.write(kind, id, content)
             }
-            self.inner.write_bytes(kind, id, false, content)?;
-            let LockStore::Directory(root) = &self.store else {
-                return Ok(());
-            };
-            // rustic syncs the file, but not its name.
-            let directory = match kind {
-                FileType::Config => root.clone(),
-                FileType::Pack => root.join(kind.dirname()).join(&id.to_hex().as_str()[..2]),
-                _ => root.join(kind.dirname()),
-            };
-            let synced = File::open(directory).and_then(|directory| directory.sync_all());
-            synced.map_err(|error| backend_error(error.to_string()))
-        });
-        written.inspect_err(|error| *self.watchdog.failed_write.lock() = Some(error_message(error)))
+            Storage::Rest(rest) => rest.write(kind, id, content),
+        })
+    }
+
+    /// Succeeds if there is no such file.
+    pub fn remove(&self, kind: FileKind, id: &Id) -> Result<(), BackupError> {
+        self.watchdog.track_access(|| match &self.storage {
+            Storage::Directory(directory) => directory.remove(kind, id),
+            Storage::Rest(rest) => rest.remove(kind, id),
+        })
+    }
+
+    fn found_for_rustic(
+        &self,
+        kind: FileKind,
+        id: &Id,
+        read: Result<Option<Vec<u8>>, BackupError>,
+    ) -> RusticResult<Bytes> {
+        let missing = || BackupError::Target(format!("{} is missing", kind.path(id)));
+        let found = read.and_then(|content| content.ok_or_else(missing));
+        self.watchdog.pass_to_rustic(found).map(Bytes::from)
     }
 }
 
 impl ReadBackend for MonitoredBackend {
     fn location(&self) -> String {
-        self.inner.location()
+        self.location.clone()
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let mut listed = self
-            .watchdog
-            .track_fallible_access(|| self.inner.list_with_size(kind))?;
-        if let Some(cache) = self.cache.as_ref().filter(|_| kind != FileType::Config) {
-            cache.retain(kind, &listed);
-        }
-        listed.retain(|(id, _)| !self.hidden.lock().contains(id));
-        if let Some(cache) = self
-            .cache_for(kind)
-            .filter(|_| matches!(self.store, LockStore::Rest(_)))
-        {
-            cache.prefetch(kind, &listed, |id| {
-                self.watchdog.track_access(|| self.inner.read_full(kind, id))
-            });
-        }
-        Ok(listed)
-    }
-
-    fn list(&self, kind: FileType) -> RusticResult<Vec<Id>> {
-        // A backup lists the packs, so that it does not build on directories which only the cache still has.
-        if kind != FileType::Config {
-            return Ok(self.list_with_size(kind)?.into_iter().map(|(id, _)| id).collect());
-        }
-        self.watchdog.track_fallible_access(|| self.inner.list(kind))
+        let listed = match kind.into() {
+            FileKind::Config => self.watchdog.pass_to_rustic(Self::list(self, FileKind::Config))?,
+            kind => self.shown_to_rustic.lock().get(&kind).cloned().unwrap_or_default(),
+        };
+        let files = listed
+            .into_iter()
+            .map(|(id, size)| (id, size.try_into().unwrap_or(u32::MAX)));
+        Ok(files.collect())
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        let fetch = || self.watchdog.track_fallible_access(|| self.inner.read_full(kind, id));
-        match self.cache_for(kind) {
-            Some(cache) => cache.read(kind, id, fetch),
-            None => fetch(),
-        }
+        self.found_for_rustic(kind.into(), id, self.read(kind.into(), id))
     }
 
-    fn read_partial(&self, kind: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        if let Some(cache) = self.cache.as_ref().filter(|_| cacheable && kind == FileType::Pack)
-            && let Some(part) = cache.read_part(id, offset, length, || self.read_full(kind, id))
-        {
-            return Ok(part);
-        }
-        self.watchdog
-            .track_fallible_access(|| self.inner.read_partial(kind, id, cacheable, offset, length))
+    fn read_partial(&self, _: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        let offset = offset.into();
+        self.found_for_rustic(
+            FileKind::Pack,
+            id,
+            self.read_part(id, Extent { offset, length }, cacheable),
+        )
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
-        self.inner.warmup_path(kind, id)
+        FileKind::from(kind).path(id)
     }
 }
 
 impl WriteBackend for MonitoredBackend {
     fn create(&self) -> RusticResult<()> {
-        self.watchdog.track_fallible_access(|| self.inner.create())
+        let created = self.watchdog.track_access(|| match &self.storage {
+            Storage::Directory(directory) => directory.create(),
+            Storage::Rest(rest) => rest.create(),
+        });
+        self.watchdog.pass_to_rustic(created)
     }
 
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        match kind {
-            FileType::Snapshot => *self.pending_snapshot.lock() = Some((*id, content)),
-            _ => self.write(kind, id, content)?,
+        if kind == FileType::Snapshot {
+            *self.pending_snapshot.lock() = Some((*id, content));
+            return Ok(());
         }
-        Ok(())
+        let written = self.write(kind.into(), id, &content.slice().concat());
+        if let Err(error) = &written {
+            *self.watchdog.failed_write.lock() = Some(error.clone());
+        }
+        self.watchdog.pass_to_rustic(written)
     }
 
-    fn remove(&self, kind: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
-        self.watchdog
-            .track_fallible_access(|| self.inner.remove(kind, id, cacheable))
+    fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        let refusal = format!("rustic must not remove {}", FileKind::from(kind).path(id));
+        self.watchdog.pass_to_rustic(Err(BackupError::Worker(refusal)))
     }
 }
 

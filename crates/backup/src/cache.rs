@@ -9,28 +9,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use plasmavmc_backup_protocol::CACHE_KEEP_FREE_BYTES;
+use plasmavmc_backup_protocol::{BackupError, CACHE_KEEP_FREE_BYTES};
 use plasmavmc_sandbox::pool_fs;
-use rustic_core::{FileType, Id, RusticResult};
-use sha2::{Digest, Sha256};
+use rustic_core::Id;
+
+use crate::storage::{Extent, FileKind, Listing, content_id, read_extent};
 
 /// Enough for the directories of about 4 TB of disks.
 const MAX_PACK_BYTES: u64 = 512 << 20;
-/// Small files are downloaded by this many threads, because their time is that of the round trips.
-const PREFETCH_THREADS: usize = 16;
-const MAX_PREFETCH_BYTES: u32 = 64 << 10;
 /// The cache of a target that was removed goes after this time.
 const MAX_IDLE: Duration = Duration::from_secs(40 * 86_400);
 
-pub fn content_id(content: &[u8]) -> Id {
-    Id::new(Sha256::digest(content).into())
-}
+/// `None`: the target has no such file.
+type Fetched = Result<Option<Vec<u8>>, BackupError>;
 
 /// Creates the directory for one repository, and removes those that are no longer used.
 pub fn prepare_directory(root: &Path, url: &str) -> io::Result<PathBuf> {
@@ -80,12 +76,12 @@ impl MetadataCache {
         cache
     }
 
-    fn path(&self, kind: FileType, id: &Id) -> PathBuf {
-        self.directory.join(kind.dirname()).join(id.to_hex().as_str())
+    fn path(&self, kind: FileKind, id: &Id) -> PathBuf {
+        self.directory.join(kind.directory()).join(id.to_hex().as_str())
     }
 
-    fn files(&self, kind: FileType) -> impl Iterator<Item = (PathBuf, fs::Metadata)> {
-        let entries = fs::read_dir(self.directory.join(kind.dirname()))
+    fn files(&self, kind: FileKind) -> impl Iterator<Item = (PathBuf, fs::Metadata)> {
+        let entries = fs::read_dir(self.directory.join(kind.directory()))
             .into_iter()
             .flatten()
             .flatten();
@@ -93,11 +89,8 @@ impl MetadataCache {
     }
 
     /// Drops the copies of files that the target no longer has, or has with another size.
-    pub fn retain(&self, kind: FileType, listed: &[(Id, u32)]) {
-        let sizes: BTreeMap<_, _> = listed
-            .iter()
-            .map(|(id, size)| (self.path(kind, id), u64::from(*size)))
-            .collect();
+    pub fn retain(&self, kind: FileKind, listed: &Listing) {
+        let sizes: BTreeMap<_, _> = listed.iter().map(|(id, size)| (self.path(kind, id), *size)).collect();
         for (path, file) in self.files(kind) {
             if sizes.get(&path) != Some(&file.len()) {
                 let _ = fs::remove_file(path);
@@ -105,36 +98,9 @@ impl MetadataCache {
         }
     }
 
-    /// Fetches the small files that have no copy, if there are many. rustic asks for only one for each processor at a
-    /// time. It gives up at the first error, which the read of that file then reports.
-    pub fn prefetch(&self, kind: FileType, listed: &[(Id, u32)], fetch: impl Fn(&Id) -> RusticResult<Bytes> + Sync) {
-        let mut missing = listed.to_vec();
-        missing.retain(|(id, size)| *size <= MAX_PREFETCH_BYTES && !self.path(kind, id).exists());
-        if missing.len() < PREFETCH_THREADS {
-            return;
-        }
-        let missing = Mutex::new(missing);
-        let next = || missing.lock().pop();
-        let work = || {
-            while let Some((id, _)) = next() {
-                let is_done = fetch(&id)
-                    .is_ok_and(|content| content_id(&content) != id || self.store(kind, &id, &content).is_ok());
-                if !is_done {
-                    missing.lock().clear();
-                }
-            }
-        };
-        std::thread::scope(|scope| {
-            for _ in 0..PREFETCH_THREADS {
-                // With fewer threads, it only takes longer.
-                let _ = std::thread::Builder::new().spawn_scoped(scope, work);
-            }
-        });
-    }
-
     /// Keeps the packs that were used last.
     fn trim_packs(&self, max_bytes: u64) {
-        let mut packs = Vec::from_iter(self.files(FileType::Pack));
+        let mut packs = Vec::from_iter(self.files(FileKind::Pack));
         packs.sort_by_key(|(_, file)| file.modified().ok());
         let mut bytes = 0;
         for (path, file) in packs.into_iter().rev() {
@@ -145,41 +111,34 @@ impl MetadataCache {
         }
     }
 
-    pub fn read(&self, kind: FileType, id: &Id, fetch: impl FnOnce() -> RusticResult<Bytes>) -> RusticResult<Bytes> {
+    pub fn read(&self, kind: FileKind, id: &Id, fetch: impl FnOnce() -> Fetched) -> Fetched {
         let path = self.path(kind, id);
         if let Some(copy) = fs::read(&path).ok().filter(|copy| content_id(copy) == *id) {
-            return Ok(copy.into());
+            return Ok(Some(copy));
         }
         let content = fetch()?;
-        if content_id(&content) != *id || self.store(kind, id, &content).is_err() {
+        let genuine = content.as_ref().filter(|content| content_id(content) == *id);
+        if genuine.is_none_or(|content| self.store(kind, id, content).is_err()) {
             let _ = fs::remove_file(path);
         }
         Ok(content)
     }
 
     /// A part of a pack. `fetch` reads all of it, once. `None`: the target has to be asked for the part.
-    pub fn read_part(
-        &self,
-        id: &Id,
-        offset: u32,
-        length: u32,
-        fetch: impl FnOnce() -> RusticResult<Bytes>,
-    ) -> Option<Bytes> {
-        let path = self.path(FileType::Pack, id);
+    pub fn read_part(&self, id: &Id, part: Extent, fetch: impl FnOnce() -> Fetched) -> Option<Vec<u8>> {
+        let path = self.path(FileKind::Pack, id);
         let mut verified = self.verified.lock();
         if !verified.contains(id) {
-            self.read(FileType::Pack, id, fetch).ok()?;
+            self.read(FileKind::Pack, id, fetch).ok()?;
             verified.insert(*id);
             let _ = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
         }
-        let mut part = vec![0; length as usize];
-        File::open(path).ok()?.read_exact_at(&mut part, offset.into()).ok()?;
-        Some(part.into())
+        read_extent(&path, part).ok()
     }
 
-    fn store(&self, kind: FileType, id: &Id, content: &[u8]) -> io::Result<()> {
+    fn store(&self, kind: FileKind, id: &Id, content: &[u8]) -> io::Result<()> {
         check_room(&self.directory, content.len() as u64)?;
-        let directory = self.directory.join(kind.dirname());
+        let directory = self.directory.join(kind.directory());
         fs::create_dir_all(&directory)?;
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(content)?;
@@ -198,38 +157,20 @@ mod tests {
         let (root, fetches) = (tempfile::tempdir().unwrap(), Cell::new(0));
         let (cache, id) = (MetadataCache::new(root.path().to_owned()), content_id(b"index"));
         let read = || {
-            let content = cache.read(FileType::Index, &id, || {
+            let content = cache.read(FileKind::Index, &id, || {
                 fetches.set(fetches.get() + 1);
-                Ok("index".into())
+                Ok(Some("index".into()))
             });
-            assert_eq!(content.unwrap(), "index");
+            assert_eq!(content.unwrap().unwrap(), b"index");
             fetches.get()
         };
         assert_eq!([read(), read()], [1, 1]);
-        fs::write(cache.path(FileType::Index, &id), "\0\0\0\0\0").unwrap();
+        fs::write(cache.path(FileKind::Index, &id), "\0\0\0\0\0").unwrap();
         assert_eq!(read(), 2);
-        cache.retain(FileType::Index, &[(id, 5)]);
+        cache.retain(FileKind::Index, &[(id, 5)].into());
         assert_eq!(read(), 2);
-        cache.retain(FileType::Index, &[(id, 3)]);
+        cache.retain(FileKind::Index, &[(id, 3)].into());
         assert_eq!(read(), 3);
-    }
-
-    #[test]
-    fn many_small_files_are_fetched_at_once_and_only_once() {
-        let root = tempfile::tempdir().unwrap();
-        let cache = MetadataCache::new(root.path().to_owned());
-        let texts = (0..PREFETCH_THREADS).map(|number| number.to_string());
-        let files: BTreeMap<Id, String> = texts.map(|text| (content_id(text.as_bytes()), text)).collect();
-        let listed = Vec::from_iter(files.keys().map(|id| (*id, 2_u32)));
-        let together = std::sync::Barrier::new(PREFETCH_THREADS);
-        cache.prefetch(FileType::Snapshot, &listed, |id| {
-            together.wait();
-            Ok(files[id].clone().into())
-        });
-        for (id, text) in &files {
-            let read = cache.read(FileType::Snapshot, id, || panic!("it was fetched again"));
-            assert_eq!(read.unwrap(), text.as_str());
-        }
     }
 
     #[test]
@@ -238,8 +179,9 @@ mod tests {
         let cache = MetadataCache::new(root.path().to_owned());
         let [old, new] = ["old pack", "new pack"].map(|pack| {
             let id = content_id(pack.as_bytes());
-            assert_eq!(cache.read_part(&id, 4, 4, || Ok(pack.into())).unwrap(), "pack");
-            cache.path(FileType::Pack, &id)
+            let part = Extent { offset: 4, length: 4 };
+            assert_eq!(cache.read_part(&id, part, || Ok(Some(pack.into()))).unwrap(), b"pack");
+            cache.path(FileKind::Pack, &id)
         });
         cache.trim_packs(10);
         assert!(!old.exists() && new.exists());

@@ -1,33 +1,25 @@
 //! Writes claims, and looks for rivals before and afterwards.
 
-use std::sync::Arc;
-
 use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_types::{Claim, Inventory};
 use rustic_core::repofile::SnapshotFile;
 
-use crate::backend::MonitoredBackend;
 use crate::owners::{CLAIM_TAG, list};
-use crate::read::{OpenRepository, load_index};
-use crate::write::archive_readme;
+use crate::repository::OpenRepository;
+use crate::write::write_empty_snapshot;
 
 fn check_no_rival<'a>(inventory: &Inventory, mut claims: impl Iterator<Item = &'a Claim>) -> Result<(), BackupError> {
     let rival = claims.find_map(|claim| inventory.rival(claim));
     rival.map_or(Ok(()), |owner| Err(BackupError::Rival(owner.author.to_string())))
 }
 
-pub fn write_claims(
-    opened: OpenRepository,
-    backend: &Arc<MonitoredBackend>,
-    claims: &[Claim],
-) -> Result<(), BackupError> {
-    let repository = load_index(opened, backend)?;
+pub fn write_claims(repository: &OpenRepository, claims: &[Claim]) -> Result<(), BackupError> {
     let has_all = |found: &Inventory| {
         claims
             .iter()
             .all(|claim| found.claims_of(claim.vm).any(|it| it.id == claim.id))
     };
-    let (mut found, _) = list(&repository, backend)?;
+    let (mut found, _) = list(repository)?;
     if !has_all(&found) {
         check_no_rival(&found, claims.iter())?;
         let mut snapshot = SnapshotFile {
@@ -36,9 +28,8 @@ pub fn write_claims(
             ..SnapshotFile::default()
         };
         snapshot.tags.add(CLAIM_TAG.to_owned());
-        archive_readme(&repository, snapshot)?;
-        backend.commit_snapshot()?;
-        (found, _) = list(&repository, backend)?;
+        write_empty_snapshot(repository, snapshot)?;
+        (found, _) = list(repository)?;
     }
     if !has_all(&found) {
         return Err(BackupError::Target(

@@ -1,4 +1,4 @@
-//! The sandbox of the worker, which parses whatever a repository contains.
+//! The sandbox of the worker and of `expire`, which parse whatever a repository contains.
 
 use std::fs::File;
 use std::io;
@@ -7,18 +7,35 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 
 use nix::sched::{CloneFlags, unshare};
-use plasmavmc_backup_protocol::BackupError;
+use plasmavmc_backup_protocol::{BackupError, memory_limit_mb};
 use plasmavmc_sandbox::nfs;
 use plasmavmc_sandbox::{Access, Policy, Sandbox, User, pool_fs};
 use plasmavmc_types::Repository;
 use rustix::mount::{MountPropagationFlags, mount_change};
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::cache::{self, MetadataCache};
 use crate::error::TARGET_TIMEOUT;
 
 /// Where a worker mounts a target on NFS. No other process sees the mount, and it ends with the worker.
 const NFS_MOUNT: &str = "/mnt/plasmavmc/.backup-target";
+
+/// Sets the limit that a server gives to its workers.
+pub fn limit_memory() -> io::Result<()> {
+    let machine = rustix::system::sysinfo();
+    let machine_mb = (machine.totalram * u64::from(machine.mem_unit)) >> 20;
+    let limit = memory_limit_mb(machine_mb) << 20;
+    let limit = Some(
+        getrlimit(Resource::Data)
+            .current
+            .map_or(limit, |lower| lower.min(limit)),
+    );
+    let limit = Rlimit {
+        current: limit,
+        maximum: limit,
+    };
+    Ok(setrlimit(Resource::Data, limit)?)
+}
 
 /// Confines this process, which must have no other thread. A repository on NFS becomes a directory.
 pub fn enter(
@@ -48,7 +65,6 @@ pub fn enter(
         repository.url = format!("/proc/self/fd/{}", mount.into_raw_fd());
     }
     sandbox.enter()?;
-    set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?;
     Ok(cache.map(MetadataCache::new))
 }
 

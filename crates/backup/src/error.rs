@@ -1,20 +1,15 @@
-//! Converts errors to and from rustic's.
+//! Converts the errors of rustic.
 
 use std::time::Duration;
 
 use plasmavmc_backup_protocol::BackupError;
-use rustic_core::{ErrorKind, RusticError};
+use rustic_core::RusticError;
 
 /// A target that takes longer for one file hangs. The largest ones take a minute at 10 Mbit/s.
 pub const TARGET_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// An error of a target, for rustic.
-pub fn backend_error(text: impl Into<String>) -> Box<RusticError> {
-    RusticError::new(ErrorKind::Backend, text.into())
-}
-
 /// The message of an error of rustic's, without its classification.
-pub fn error_message(error: &RusticError) -> String {
+fn error_message(error: &RusticError) -> String {
     let text = error.display_log();
     let text = text.trim_start_matches("Error: ");
     let (what, rest) = text.split_once(" (kind: ").unwrap_or((text, ""));
@@ -26,9 +21,5 @@ pub fn error_message(error: &RusticError) -> String {
 
 /// Converts an error of rustic's, for `map_err`.
 pub fn from_rustic(error: Box<RusticError>) -> BackupError {
-    if error.is_incorrect_password() {
-        BackupError::WrongKey
-    } else {
-        BackupError::Damaged(error_message(&error))
-    }
+    BackupError::Damaged(error_message(&error))
 }

@@ -11,12 +11,15 @@ use plasmavmc_types::{Repository, Retention};
 use rustic_core::jiff::tz::TimeZone;
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
-use rustic_core::{CheckOptions, FileType};
 
-use crate::error::from_rustic;
+use crate::lock::{LockPurpose, with_shared_lock};
 use crate::owners::parse_claims;
-use crate::read::{OpenRepository, parse_backup};
-use crate::serve::{check_repository, expired_backups, open_repository, prune_repository};
+use crate::read::parse_backup;
+use crate::repository::OpenRepository;
+use crate::serve::{expired_backups, with_shown_address};
+use crate::storage::FileKind;
+use crate::survey::Survey;
+use crate::{confine, prune, receipts};
 
 /// How long after the time in it a backup may arrive. Clocks differ, and a first backup takes days.
 const PLAUSIBLE_UPLOAD_DELAY: std::ops::RangeInclusive<SignedDuration> =
@@ -44,24 +47,36 @@ impl RecentBackups {
     }
 }
 
-/// Returns how many backups were deleted.
-pub fn run(repository: &Repository, keep: Retention, recent: RecentBackups) -> Result<usize, BackupError> {
-    let watch = Arc::default();
-    let deleted = open_repository(repository, None, &watch, false).and_then(|(opened, locks, _)| {
-        locks.for_pruning().with_shared_lock(&watch, || {
-            delete_expired(&opened, Path::new(&repository.url), keep, recent)
+/// Returns how many backups were deleted. It confines this process, which must have no other thread.
+pub fn run(mut repository: Repository, keep: Retention, recent: RecentBackups) -> Result<usize, BackupError> {
+    let shown = repository.redacted_url();
+    // The sandbox has no /etc, from which the name of the zone is read.
+    let zone = TimeZone::system();
+    confine::limit_memory()?;
+    confine::enter(&mut repository, None, false)?;
+    let deleted = OpenRepository::open(&repository, None, &Arc::default(), false).and_then(|mut opened| {
+        opened.on_fault = |fault| eprintln!("warning: {fault}");
+        with_shared_lock(&opened, LockPurpose::Prune, || {
+            let deleted = delete_expired(&opened, Path::new(&repository.url), &zone, keep, recent)?;
+            prune::prune(&opened, Timestamp::now)?;
+            Ok(deleted)
         })
     });
-    deleted.map_err(|error| watch.attribute_error(error))
+    deleted.map_err(|error| with_shown_address(error, &repository.url, &shown))
 }
 
 fn delete_expired(
     opened: &OpenRepository,
     directory: &Path,
+    zone: &TimeZone,
     keep: Retention,
     recent: RecentBackups,
 ) -> Result<usize, BackupError> {
-    let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+    let survey = Survey::take(opened)?;
+    // No good backup may go for a newer one that cannot be restored.
+    survey.read_data(|_| true)?;
+    opened.fail_on(|fault| fault.stops_deletion() || fault.affects_new_backups())?;
+    let mut snapshots = survey.snapshots;
     // A VM that was taken over may still be reading its backup.
     let claims = snapshots.iter().flat_map(|it| parse_claims(it).into_iter().flatten());
     let since_ms = Timestamp::now().as_millisecond() - i64::from(recent.hourly_days) * 86_400_000;
@@ -71,7 +86,7 @@ fn delete_expired(
         .collect();
     snapshots.retain(|snapshot| parse_backup(snapshot).is_some_and(|backup| !backup.plan.is_empty()));
     for snapshot in &mut snapshots {
-        snapshot.time = received_at(directory, snapshot)?.to_zoned(TimeZone::system());
+        snapshot.time = received_at(directory, snapshot)?.to_zoned(zone.clone());
     }
     let kept = recent.select(&mut snapshots, Timestamp::now());
     let old = expired_backups(snapshots, keep)?
@@ -80,15 +95,15 @@ fn delete_expired(
     let old: Vec<_> = old
         .filter(|id| !kept.contains(id) && !claimed.contains(id.to_hex().as_str()))
         .collect();
-    // A forged index could say that a worthless file has the data of a real one, which would then be pruned.
-    check_repository(opened, CheckOptions::default().read_data(true))?;
-    opened.delete_snapshots(&old).map_err(from_rustic)?;
-    prune_repository(opened).map(|()| old.len())
+    for id in &old {
+        receipts::delete_snapshot(opened, **id)?;
+    }
+    Ok(old.len())
 }
 
 fn received_at(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, BackupError> {
     let id = snapshot.id.to_hex();
-    let file = directory.join(FileType::Snapshot.dirname()).join(id.as_str());
+    let file = directory.join(FileKind::Snapshot.path(&snapshot.id));
     let arrived = Timestamp::try_from(file.metadata()?.modified()?).unwrap_or_default();
     let dated = snapshot.time.timestamp();
     if PLAUSIBLE_UPLOAD_DELAY.contains(&arrived.duration_since(dated)) {
@@ -96,7 +111,7 @@ fn received_at(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, B
     }
     Err(BackupError::Damaged(format!(
         "backup {id} is dated {dated:.0}, but was received at {arrived:.0}. This could be an attempt to make genuine \
-         backups expire, so nothing was deleted. If you know the cause, run 'restic forget {id}'",
+         backups expire, so nothing was deleted. If you know the cause, run 'restic forget {id}' and 'restic rebuild-index'",
         id = id.as_str()
     )))
 }

@@ -4,9 +4,9 @@
 //! Backups in a repository of restic's format.
 //!
 //! ```text
-//!   server --Worker: frames on pipes-->   plasmavmc-backup   --rustic_core--> directory
-//!                                                                        +--> REST server
-//!                                                                        +--> rclone --> SFTP, S3
+//!   server --Worker: frames on pipes-->   plasmavmc-backup   --> directory
+//!                                                            +-> REST server
+//!                                                            +-> rclone --> SFTP, S3
 //! ```
 //! The process can be killed when its target hangs, and gives back the memory of the index when it ends.
 //!
@@ -18,22 +18,38 @@
 //! ```
 //! Blocks are files, because restic takes a file that has not changed from the previous snapshot without reading it.
 //!
-//! Must never: leave a snapshot in the repository that lacks a block; create a repository unasked.
+//! rustic only writes backups. It compares no piece with its hash, and takes a short listing for the truth. So restores,
+//! checks and pruning go through [`reader`], and [`receipts`] show which backups have to be there.
+//!
+//! Must never: leave a snapshot in the repository that lacks a block; return other bytes than were backed up; delete
+//! data because a listing lacks its backup; create a repository unasked.
 
 #![forbid(unsafe_code)]
 
 mod backend;
 mod browse;
 mod cache;
+mod cipher;
 mod claim;
 mod confine;
 mod error;
 mod expire;
+mod index;
 mod lock;
 mod owners;
+mod pack;
+mod parallel;
+mod prune;
 mod read;
+mod reader;
+mod receipts;
+mod repository;
 mod rest;
 mod serve;
+mod storage;
+mod survey;
+#[cfg(test)]
+mod tests;
 mod upload;
 mod watchdog;
 mod write;
@@ -109,6 +125,6 @@ fn main() -> anyhow::Result<ExitCode> {
         all_hours: flags.keep_all,
         hourly_days: flags.keep_within,
     };
-    println!("backups deleted: {}", expire::run(&repository, keep, recent)?);
+    println!("backups deleted: {}", expire::run(repository, keep, recent)?);
     Ok(ExitCode::SUCCESS)
 }

@@ -5,10 +5,9 @@
 use plasmavmc_backup_protocol::BackupError;
 use plasmavmc_types::{Backup, Claim, ClusterId, Inventory, VmId};
 use rustic_core::repofile::SnapshotFile;
-use rustic_core::{Open, Repository};
 
-use crate::backend::MonitoredBackend;
-use crate::read::{OpenRepository, parse_backup, read_each};
+use crate::read::parse_backup;
+use crate::repository::OpenRepository;
 
 pub const CLAIM_TAG: &str = "plasmavmc-claim";
 
@@ -24,19 +23,16 @@ pub fn parse_claims(snapshot: &SnapshotFile) -> serde_json::Result<Vec<Claim>> {
     text.map_or(Ok(Vec::new()), |text| serde_json::from_str(text))
 }
 
-pub fn list<S: Open>(
-    opened: &Repository<S>,
-    backend: &MonitoredBackend,
-) -> Result<(Inventory, Vec<SnapshotFile>), BackupError> {
-    let (mut snapshots, mut unreadable) = (Vec::new(), 0);
-    if let Ok(all) = opened.get_all_snapshots() {
-        snapshots = all;
-    } else {
-        let found = |id, snapshot| snapshots.push(SnapshotFile { id, ..snapshot });
-        unreadable = read_each(opened, backend, found)?.len().try_into().unwrap_or(u32::MAX);
-    }
+/// Others may keep their own snapshots in the same repository.
+pub fn is_ours(snapshot: &SnapshotFile) -> bool {
+    snapshot.tags.contains(CLAIM_TAG) || parse_backup(snapshot).is_some()
+}
+
+pub fn list(repository: &OpenRepository) -> Result<(Inventory, Vec<SnapshotFile>), BackupError> {
+    let listed = repository.snapshots()?;
+    let snapshots = listed.valid;
     let mut found = Inventory {
-        unreadable,
+        unreadable: listed.unreadable.len().try_into().unwrap_or(u32::MAX),
         ..Inventory::default()
     };
     for snapshot in &snapshots {
@@ -51,10 +47,10 @@ pub fn list<S: Open>(
 }
 
 /// The same, with the time at which each backup has arrived.
-pub fn list_with_arrivals(opened: &OpenRepository, backend: &MonitoredBackend) -> Result<Inventory, BackupError> {
-    let (mut found, _) = list(opened, backend)?;
+pub fn list_with_arrivals(repository: &OpenRepository) -> Result<Inventory, BackupError> {
+    let (mut found, _) = list(repository)?;
     for backup in std::mem::take(&mut found.backups) {
-        match backend.received_at_ms(&backup.id) {
+        match repository.backend.received_at_ms(&backup.id) {
             Ok(received_at_ms) => found.backups.push(Backup {
                 received_at_ms,
                 ..backup

@@ -1,65 +1,22 @@
 //! Reads backups.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
-use plasmavmc_backup_protocol::BLOCK_BYTES;
-use plasmavmc_backup_protocol::{Backup, BackupError, CHUNK_BYTES, WorkerFrame};
+use plasmavmc_backup_protocol::{BLOCK_BYTES, Backup, BackupError, CHUNK_BYTES, MAX_PAYLOAD_BYTES, WorkerFrame};
 use plasmavmc_types::Author;
-use rustic_core::repofile::{IndexFile, Node, RepoFile, SnapshotFile};
-use rustic_core::{
-    Credentials, Id, IndexedFullStatus, Open, OpenStatus, ReadBackend, Repository, RepositoryBackends,
-    RepositoryOptions, TreeId,
-};
+use rustic_core::repofile::{BlobType, Node, SnapshotFile};
 
-use crate::backend::MonitoredBackend;
-use crate::error::from_rustic;
+use crate::parallel::{data_threads, try_map};
+use crate::reader::Reader;
+use crate::repository::OpenRepository;
+use crate::storage::FileKind;
 
 pub const METADATA_DIR: &str = "about";
 pub const DISKS_DIR: &str = "disks";
 /// In [`METADATA_DIR`]: the sizes of the disks, in bytes.
 pub const DISK_SIZES_FILE: &str = "disks.json";
 
-pub type OpenRepository = Repository<OpenStatus>;
-pub type IndexedRepository = Repository<IndexedFullStatus>;
-
-pub fn connect(backend: &Arc<MonitoredBackend>) -> Result<Repository<()>, BackupError> {
-    let backends = RepositoryBackends::new(backend.clone(), None);
-    Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(from_rustic)
-}
-
-/// Reads the files of one kind, and returns those that cannot be decoded. Some servers list a file while it is being
-/// uploaded, also if its sender has just burnt down, and that must not hide the others. An error of the target fails it.
-pub fn read_each<F: RepoFile, S: Open>(
-    opened: &Repository<S>,
-    backend: &MonitoredBackend,
-    mut found: impl FnMut(F::Id, F),
-) -> Result<BTreeSet<Id>, BackupError> {
-    let list = || backend.list(F::TYPE).map_err(from_rustic);
-    let mut unreadable = BTreeSet::new();
-    for id in list()? {
-        backend.watchdog.take_last_error();
-        match (opened.get_file::<F>(&id.into()), backend.watchdog.take_last_error()) {
-            (Ok(file), _) => found(id.into(), file),
-            (Err(_), None) => drop(unreadable.insert(id)),
-            (Err(_), Some(error)) if list()?.contains(&id) => return Err(BackupError::Target(error)),
-            (Err(_), Some(_)) => {}
-        }
-    }
-    Ok(unreadable)
-}
-
-/// Data that only an unreadable index file lists counts as missing: a backup stores it again, and a read fails. Checks
-/// and pruning must not use this.
-pub fn load_index(opened: OpenRepository, backend: &Arc<MonitoredBackend>) -> Result<IndexedRepository, BackupError> {
-    let key = Credentials::Masterkey(opened.key());
-    opened.to_indexed().or_else(|_| {
-        let opened = connect(backend)?.open(&key).map_err(from_rustic)?;
-        let unreadable = read_each(&opened, backend, |_, _: IndexFile| ())?;
-        backend.hidden.lock().extend(unreadable);
-        opened.to_indexed().map_err(from_rustic)
-    })
-}
+const CHUNKS_PER_BLOCK: usize = (BLOCK_BYTES / CHUNK_BYTES) as usize;
 
 /// `None`: the snapshot is somebody else's.
 pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
@@ -91,31 +48,36 @@ pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
 }
 
 /// Finds a backup by the beginning of its id.
-pub fn find_backup<S: Open>(repository: &Repository<S>, id: &str) -> Result<(SnapshotFile, Backup), BackupError> {
-    let all = repository
-        .list::<rustic_core::repofile::SnapshotId>()
-        .map_err(from_rustic)?
-        .map(|id| id.to_hex().to_string());
-    let matching: Vec<String> = all.filter(|whole| whole.starts_with(id)).collect();
-    let snapshot = match matching.len() {
-        1 => repository.get_snapshots(&matching).map_err(from_rustic)?.pop(),
-        _ => None,
-    };
-    let found = snapshot.and_then(|snapshot| parse_backup(&snapshot).map(|backup| (snapshot, backup)));
-    found.ok_or_else(|| BackupError::NoBackup(id.to_owned()))
+pub fn find_backup(repository: &OpenRepository, id: &str) -> Result<(SnapshotFile, Backup), BackupError> {
+    let not_found = || BackupError::NoBackup(id.to_owned());
+    let mut matching = repository.backend.list(FileKind::Snapshot)?;
+    matching.retain(|whole, _| whole.to_hex().starts_with(id));
+    // Junk whose name begins alike must not hide it.
+    let mut found = repository.read_snapshots(&matching)?;
+    if found.valid.is_empty() && !found.unreadable.is_empty() {
+        return Err(BackupError::Faulty(found.unreadable.into_iter().collect()));
+    }
+    if found.valid.len() != 1 {
+        return Err(not_found());
+    }
+    let snapshot = found.valid.remove(0);
+    let backup = parse_backup(&snapshot).ok_or_else(not_found)?;
+    Ok((snapshot, backup))
 }
 
 /// The files of a backup.
 pub struct BackupTree<'a> {
-    pub repository: &'a IndexedRepository,
+    pub reader: Reader<'a>,
     pub snapshot: SnapshotFile,
 }
 
 impl<'a> BackupTree<'a> {
-    pub fn find(repository: &'a IndexedRepository, id: &str) -> Result<Self, BackupError> {
+    pub fn find(repository: &'a OpenRepository, id: &str) -> Result<Self, BackupError> {
+        // The index of a backup is written before its snapshot.
+        let (snapshot, _) = find_backup(repository, id)?;
         Ok(Self {
-            repository,
-            snapshot: find_backup(repository, id)?.0,
+            reader: Reader::new(repository)?,
+            snapshot,
         })
     }
 
@@ -131,7 +93,7 @@ impl<'a> BackupTree<'a> {
 
     /// What is in a directory; nothing if there is none.
     pub fn list_dir(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
-        let mut nodes = self.nodes(&self.snapshot.tree)?;
+        let mut nodes = self.reader.read_tree(*self.snapshot.tree)?;
         for name in path {
             nodes = match nodes.iter().find(|node| node.name == *name) {
                 Some(directory) => self.children(directory)?,
@@ -141,21 +103,45 @@ impl<'a> BackupTree<'a> {
         Ok(nodes)
     }
 
-    fn nodes(&self, tree: &TreeId) -> Result<Vec<Node>, BackupError> {
-        Ok(self.repository.get_tree(tree).map_err(from_rustic)?.nodes)
-    }
-
     fn children(&self, directory: &Node) -> Result<Vec<Node>, BackupError> {
-        directory.subtree.map_or(Ok(Vec::new()), |tree| self.nodes(&tree))
+        directory
+            .subtree
+            .map_or(Ok(Vec::new()), |tree| self.reader.read_tree(*tree))
     }
 
     pub fn read_file(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
         let mut content = Vec::new();
-        self.repository.dump(file, &mut content).map_err(from_rustic)?;
-        match content.len() as u64 == file.meta.size {
-            true => Ok(content),
-            false => Err(BackupError::Damaged(format!("file {} is incomplete", file.name))),
+        for ids in file.content.as_deref().unwrap_or_default().chunks(CHUNKS_PER_BLOCK) {
+            for chunk in try_map(ids, data_threads(), |id| self.reader.read((BlobType::Data, **id)))? {
+                content.extend(chunk);
+            }
+            if content.len() > MAX_PAYLOAD_BYTES {
+                break;
+            }
         }
+        if content.len() as u64 != file.meta.size || content.len() > MAX_PAYLOAD_BYTES {
+            return Err(BackupError::Damaged(format!("file {} has the wrong size", file.name)));
+        }
+        Ok(content)
+    }
+
+    /// The part of a block that begins at this offset in it, and has the size of a chunk.
+    fn read_chunk(&self, block: &Node, offset: u64) -> Result<Vec<u8>, BackupError> {
+        let ids = block.content.as_deref().unwrap_or_default();
+        let expected_bytes = block.meta.size.saturating_sub(offset).min(CHUNK_BYTES) as usize;
+        if expected_bytes == 0 {
+            return Ok(Vec::new());
+        }
+        // A repository that restic has created cuts by content, into larger chunks of any size.
+        if ids.len() as u64 == block.meta.size.div_ceil(CHUNK_BYTES) {
+            let chunk = self
+                .reader
+                .read((BlobType::Data, *ids[(offset / CHUNK_BYTES) as usize]))?;
+            if chunk.len() == expected_bytes {
+                return Ok(chunk);
+            }
+        }
+        Ok(self.read_file(block)?[offset as usize..][..expected_bytes].to_vec())
     }
 
     pub fn disk_sizes(&self) -> Result<BTreeMap<String, u64>, BackupError> {
@@ -173,10 +159,7 @@ impl<'a> BackupTree<'a> {
     ) -> Result<(), BackupError> {
         for directory in self.list_dir(&[DISKS_DIR, disk])? {
             for block in self.children(&directory)? {
-                let start_mb = block.name.parse::<u32>();
-                let start_mb =
-                    start_mb.map_err(|_| BackupError::Damaged(format!("invalid block name {}", block.name)))?;
-                visit(u64::from(start_mb) << 20, block)?;
+                visit(block_start(&block)?, block)?;
             }
         }
         Ok(())
@@ -212,20 +195,15 @@ impl<'a> ChunkReader<'a> {
         let Some(block) = directories[&key].iter().find(|block| block.name == name) else {
             return Ok(Vec::new());
         };
-        let file = tree.repository.open_file(block).map_err(from_rustic)?;
-        Ok(tree
-            .repository
-            .read_file_at(&file, (start % BLOCK_BYTES) as usize, CHUNK_BYTES as usize)
-            .map_err(from_rustic)?
-            .into())
+        tree.read_chunk(block, start % BLOCK_BYTES)
     }
 }
 
-/// Sends all of a backup except its disks, and then what the server asks for. Every piece is authenticated when it is
-/// decrypted.
-pub fn serve_backup(repository: &IndexedRepository, id: &str) -> Result<(), BackupError> {
+/// Sends all of a backup except its disks, and then what the server asks for.
+pub fn serve_backup(repository: &OpenRepository, id: &str) -> Result<(), BackupError> {
     let (snapshot, backup) = find_backup(repository, id)?;
-    let files = BackupTree { repository, snapshot };
+    let reader = Reader::new(repository)?;
+    let files = BackupTree { reader, snapshot };
     let sizes = files.disk_sizes()?;
     WorkerFrame::Saved(backup).send(&[])?;
     WorkerFrame::Sizes(sizes).send(&[])?;
@@ -246,4 +224,11 @@ pub fn serve_backup(repository: &IndexedRepository, id: &str) -> Result<(), Back
 /// The directory and the file of a block.
 pub fn block_names(start: u64) -> [String; 2] {
     [format!("{:06}", start >> 30), format!("{:09}", start >> 20)]
+}
+
+/// Where a block begins in its disk.
+pub fn block_start(block: &Node) -> Result<u64, BackupError> {
+    let start_mb = block.name.parse::<u32>();
+    let start_mb = start_mb.map_err(|_| BackupError::Damaged(format!("invalid block name {}", block.name)))?;
+    Ok(u64::from(start_mb) << 20)
 }

@@ -5,21 +5,20 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use plasmavmc_backup_protocol::BackupError;
-use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
+use rustic_core::Id;
 use serde::Deserialize;
 use ureq::{Agent, SendBody};
 
-use crate::error::{TARGET_TIMEOUT, backend_error};
+use crate::error::TARGET_TIMEOUT;
+use crate::storage::{Extent, FileKind, Listing, parse_file_name};
 use crate::upload::Uploads;
 
 const V2_MEDIA_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// A server may close a connection that was idle, or restart.
 const RETRY_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 
-#[derive(Clone)]
 pub struct RestBackend {
     agent: Agent,
     /// Without the login, and with a slash at the end.
@@ -31,7 +30,7 @@ pub struct RestBackend {
 #[derive(Deserialize)]
 struct ListedFile {
     name: String,
-    size: u32,
+    size: u64,
 }
 
 impl RestBackend {
@@ -51,13 +50,13 @@ impl RestBackend {
     }
 
     /// The body of the answer. `None`: there is no such file.
-    pub fn request(
+    fn request(
         &self,
         method: &Method,
         path: &str,
         range: Option<&str>,
         body: &[u8],
-    ) -> RusticResult<Option<Vec<u8>>> {
+    ) -> Result<Option<Vec<u8>>, BackupError> {
         let once = || {
             let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
             let headers = [
@@ -72,7 +71,7 @@ impl RestBackend {
                 true => {
                     let request = request.header(header::CONTENT_LENGTH, body.len());
                     // Only data counts as progress. A lock is also refreshed while something else hangs.
-                    if path.starts_with(FileType::Pack.dirname()) {
+                    if path.starts_with(FileKind::Pack.directory()) {
                         self.agent
                             .run(request.body(SendBody::from_reader(&mut self.uploads.pace(body)))?)?
                     } else {
@@ -89,6 +88,7 @@ impl RestBackend {
             let (problem, is_transient) = match once() {
                 Ok((status, body)) if status.is_success() => return Ok(Some(body)),
                 Ok((StatusCode::NOT_FOUND, _)) => return Ok(None),
+                Ok((StatusCode::RANGE_NOT_SATISFIABLE, _)) if range.is_some() => return Ok(Some(Vec::new())),
                 Ok((StatusCode::FORBIDDEN, _)) if *method == Method::DELETE => {
                     ("the repository is append-only".to_owned(), false)
                 }
@@ -97,82 +97,57 @@ impl RestBackend {
             };
             match pauses.next().filter(|_| is_transient) {
                 Some(pause) => std::thread::park_timeout(pause),
-                None => return Err(backend_error(format!("{method} {}{path}: {problem}", self.url))),
+                None => return Err(BackupError::Target(format!("{method} {}{path}: {problem}", self.url))),
             }
         }
     }
 
-    pub fn list_directory(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
-        let Some(listed) = self.request(&Method::GET, &format!("{directory}/"), None, &[])? else {
-            return Ok(Vec::new());
-        };
-        let listed: Option<Vec<ListedFile>> = serde_json::from_slice(&listed)
-            .map_err(|error| backend_error(format!("{} is not a restic REST server: {error}", self.url)))?;
-        let files = listed.into_iter().flatten();
-        Ok(files
-            .filter_map(|file| Some((file.name.parse().ok()?, file.size)))
-            .collect())
-    }
-
-    fn request_file(
-        &self,
-        method: &Method,
-        (kind, id): (FileType, &Id),
-        range: Option<&str>,
-        body: &[u8],
-    ) -> RusticResult<Bytes> {
-        let path = self.warmup_path(kind, id);
-        let found = self.request(method, &path, range, body)?;
-        Ok(found
-            .ok_or_else(|| backend_error(format!("{}{path} is missing", self.url)))?
-            .into())
-    }
-}
-
-impl ReadBackend for RestBackend {
-    fn location(&self) -> String {
-        self.url.clone()
-    }
-
-    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        if kind == FileType::Config {
-            let found = self.request(&Method::GET, kind.dirname(), None, &[])?;
-            let config = found.map(|config| (Id::default(), config.len() as u32));
-            return Ok(config.into_iter().collect());
-        }
-        self.list_directory(kind.dirname())
-    }
-
-    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.request_file(&Method::GET, (kind, id), None, &[])
-    }
-
-    fn read_partial(&self, kind: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        let last = (u64::from(offset) + u64::from(length)).saturating_sub(1);
-        let range = format!("bytes={offset}-{last}");
-        self.request_file(&Method::GET, (kind, id), Some(&range), &[])
-    }
-
-    fn warmup_path(&self, kind: FileType, id: &Id) -> String {
-        match kind {
-            FileType::Config => kind.dirname().to_owned(),
-            _ => format!("{}/{}", kind.dirname(), id.to_hex().as_str()),
-        }
-    }
-}
-
-impl WriteBackend for RestBackend {
-    fn create(&self) -> RusticResult<()> {
+    pub fn create(&self) -> Result<(), BackupError> {
         self.request(&Method::POST, "?create=true", None, &[]).map(drop)
     }
 
-    fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        let body = content.slice().concat();
-        self.request_file(&Method::POST, (kind, id), None, &body).map(drop)
+    pub fn list(&self, kind: FileKind) -> Result<Listing, BackupError> {
+        if kind == FileKind::Config {
+            let config = self.read(kind, &Id::default(), None)?;
+            return Ok(Listing::from_iter(config.map(|it| (Id::default(), it.len() as u64))));
+        }
+        // Object stores have no empty directories. If one should have had files, the receipts show that.
+        let Some(listed) = self.request(&Method::GET, &format!("{}/", kind.directory()), None, &[])? else {
+            return Ok(Listing::new());
+        };
+        let listed: Option<Vec<ListedFile>> = serde_json::from_slice(&listed)
+            .map_err(|error| BackupError::Target(format!("{} is not a restic REST server: {error}", self.url)))?;
+        let files = listed.into_iter().flatten();
+        Ok(files
+            .filter_map(|file| Some((parse_file_name(&file.name)?, file.size)))
+            .collect())
     }
 
-    fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.request(&Method::DELETE, &self.warmup_path(kind, id), None, &[])
-            .map(drop)
+    pub fn read(&self, kind: FileKind, id: &Id, part: Option<Extent>) -> Result<Option<Vec<u8>>, BackupError> {
+        let range = part.map(|part| {
+            let last = part.offset + u64::from(part.length.saturating_sub(1));
+            format!("bytes={}-{last}", part.offset)
+        });
+        self.request(&Method::GET, &file_path(kind, id), range.as_deref(), &[])
+    }
+
+    pub fn write(&self, kind: FileKind, id: &Id, content: &[u8]) -> Result<(), BackupError> {
+        let path = file_path(kind, id);
+        match self.request(&Method::POST, &path, None, content)? {
+            Some(_) => Ok(()),
+            None => Err(BackupError::Target(format!("POST {}{path}: not found", self.url))),
+        }
+    }
+
+    pub fn remove(&self, kind: FileKind, id: &Id) -> Result<(), BackupError> {
+        self.request(&Method::DELETE, &file_path(kind, id), None, &[]).map(drop)
+    }
+}
+
+/// The subdirectories of the packs are the server's own affair.
+fn file_path(kind: FileKind, id: &Id) -> String {
+    match kind {
+        FileKind::Pack => format!("{}/{}", kind.directory(), id.to_hex().as_str()),
+        _ => kind.path(id),
     }
 }

@@ -9,20 +9,19 @@ use std::time::Duration;
 
 use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
 use plasmavmc_types::{ClusterId, Inventory, Repository, Retention, VmId};
-use rustic_core::jiff::Zoned;
-use rustic_core::repofile::{Chunker, SnapshotFile};
-use rustic_core::{
-    CheckOptions, ConfigOptions, Credentials, FileType, KeepOptions, KeyOptions, PruneOptions, ReadBackend,
-    ReadSubsetOption, WriteBackend,
-};
+use rustic_core::KeepOptions;
+use rustic_core::jiff::{Timestamp, Zoned};
+use rustic_core::repofile::SnapshotFile;
+use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::backend::MonitoredBackend;
 use crate::cache::MetadataCache;
 use crate::error::from_rustic;
-use crate::lock::RepositoryLocks;
-use crate::read::{OpenRepository, find_backup, parse_backup};
+use crate::lock::{LockPurpose, with_shared_lock};
+use crate::read::{BackupTree, parse_backup};
+use crate::repository::OpenRepository;
+use crate::storage::{FileKind, parse_file_name};
 use crate::watchdog::TargetWatchdog;
-use crate::{claim, owners, read, write};
+use crate::{browse, claim, owners, prune, read, receipts, survey, write};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,6 +43,8 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
     // From here on, the address may be that of a mount which only this process has.
     let shown = repository.redacted_url();
     let cache = crate::confine::enter(&mut repository, cache.as_deref(), request == WorkerRequest::Create)?;
+    // Entering the sandbox has cleared it.
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?;
     let used = repository.url.clone();
     let with_address = |error: BackupError| with_shown_address(error, &used, &shown);
     let watch = Arc::<TargetWatchdog>::default();
@@ -62,7 +63,7 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
 }
 
 /// Makes an error name the repository as the user knows it, and not by the address that this process uses.
-fn with_shown_address(error: BackupError, used: &str, shown: &str) -> BackupError {
+pub fn with_shown_address(error: BackupError, used: &str, shown: &str) -> BackupError {
     let rename = |text: String| text.replace(&format!("{used}/"), &format!("{shown}/"));
     match error {
         BackupError::NoRepository(_) => BackupError::NoRepository(shown.to_owned()),
@@ -73,35 +74,6 @@ fn with_shown_address(error: BackupError, used: &str, shown: &str) -> BackupErro
     }
 }
 
-pub fn open_repository(
-    repository: &Repository,
-    cache: Option<MetadataCache>,
-    watch: &Arc<TargetWatchdog>,
-    creates: bool,
-) -> Result<(OpenRepository, RepositoryLocks, Arc<MonitoredBackend>), BackupError> {
-    let backend = Arc::new(MonitoredBackend::open(repository, cache, Arc::clone(watch))?);
-    let closed = read::connect(&backend)?;
-    let key = Credentials::password(&repository.key);
-    let opened = match closed.config_id().map_err(from_rustic)? {
-        Some(_) => closed.open(&key).map_err(from_rustic)?,
-        None if creates => closed
-            .init(&key, &KeyOptions::default(), &repository_config())
-            .map_err(from_rustic)?,
-        None => return Err(BackupError::NoRepository(repository.redacted_url())),
-    };
-    let locks = RepositoryLocks::new(backend.lock_store(), &opened.key());
-    Ok((opened, locks, backend))
-}
-
-/// The data of a disk never shifts, so fixed chunks find every duplicate. With rustic's default, which cuts by content at
-/// about 1 MiB, a scattered change of 1 % stores 27 % of a disk again.
-fn repository_config() -> ConfigOptions {
-    let mut config = ConfigOptions::default();
-    config.set_chunker = Some(Chunker::FixedSize);
-    config.set_chunk_size = "256 KiB".parse().ok();
-    config
-}
-
 /// Returns the last frame of the answer.
 fn handle_request(
     repository: Repository,
@@ -109,61 +81,53 @@ fn handle_request(
     request: WorkerRequest,
     watch: &Arc<TargetWatchdog>,
 ) -> Result<WorkerFrame, BackupError> {
-    let (opened, locks, backend) = open_repository(&repository, cache, watch, request == WorkerRequest::Create)?;
+    let mut opened = OpenRepository::open(&repository, cache, watch, request == WorkerRequest::Create)?;
+    // If the server is gone, the next frame fails too.
+    opened.on_fault = |fault| drop(WorkerFrame::Fault(fault.clone()).send(&[]));
     match request {
         WorkerRequest::Create | WorkerRequest::Open => {}
-        WorkerRequest::Discard => discard_repository(&backend)?,
-        WorkerRequest::List => return owners::list_with_arrivals(&opened, &backend).map(WorkerFrame::Inventory),
+        WorkerRequest::Discard => discard_repository(&opened)?,
+        WorkerRequest::List => return owners::list_with_arrivals(&opened).map(WorkerFrame::Inventory),
         WorkerRequest::Claim(claims) => {
-            locks.with_shared_lock(watch, || claim::write_claims(opened, &backend, &claims))?
+            with_shared_lock(&opened, LockPurpose::Write, || claim::write_claims(&opened, &claims))?
         }
-        WorkerRequest::Verify { id } => write::verify_backup(&read::load_index(opened, &backend)?, &id)?,
-        WorkerRequest::Read { id } => read::serve_backup(&read::load_index(opened, &backend)?, &id)?,
+        WorkerRequest::Verify { id } => write::verify_backup(&BackupTree::find(&opened, &id)?)?,
+        WorkerRequest::Read { id } => read::serve_backup(&opened, &id)?,
         WorkerRequest::Browse { id, path, with_content } => {
             // The ext4 reader cannot borrow, and this process ends with its request.
-            let repository = Box::leak(Box::new(read::load_index(opened, &backend)?));
-            crate::browse::send(
-                Box::leak(Box::new(read::BackupTree::find(repository, &id)?)),
-                &path,
-                with_content,
-            )?
+            let files = BackupTree::find(Box::leak(Box::new(opened)), &id)?;
+            browse::send(Box::leak(Box::new(files)), &path, with_content)?
         }
         WorkerRequest::Write(new) => {
-            return locks
-                .with_shared_lock(watch, || write::write_backup(opened, &backend, new))
-                .map(WorkerFrame::Saved);
+            let connect = |sizes| WorkerFrame::Sizes(sizes).send(&[]).map(|()| io::stdin());
+            let write = || write::write_backup(&opened, new, connect);
+            return with_shared_lock(&opened, LockPurpose::Write, write).map(WorkerFrame::Saved);
         }
-        WorkerRequest::Delete { id } => opened
-            .delete_snapshots(&[find_backup(&opened, &id)?.0.id])
-            .map_err(from_rustic)?,
+        WorkerRequest::Delete { id } => {
+            receipts::delete_snapshot(&opened, parse_file_name(&id).ok_or(BackupError::NoBackup(id))?)?
+        }
         WorkerRequest::Expire {
             ids,
             plan,
             keep,
             cluster,
         } => {
-            let (inventory, mut snapshots) = owners::list(&opened, &backend)?;
+            let (inventory, mut snapshots) = owners::list(&opened)?;
             owners::check_owner(&inventory, &ids, cluster)?;
             let now_ms = owners::now_ms();
             snapshots.retain(|it| {
                 parse_backup(it).is_some_and(|it| ids.contains(&it.vm) && may_expire(&inventory, &it, cluster, now_ms))
             });
-            let old: Vec<_> = expired_backups_of(snapshots, &ids, plan.as_str(), keep)?
-                .iter()
-                .map(|snapshot| snapshot.id)
-                .collect();
-            opened.delete_snapshots(&old).map_err(from_rustic)?;
+            for snapshot in expired_backups_of(snapshots, &ids, plan.as_str(), keep)? {
+                receipts::delete_snapshot(&opened, *snapshot.id)?;
+            }
         }
-        WorkerRequest::Prune => locks
-            .for_pruning()
-            .with_shared_lock(watch, || prune_repository(&opened))?,
-        WorkerRequest::Check { reads_data } => {
-            check_repository(&opened, CheckOptions::default().read_data(reads_data))?
+        WorkerRequest::Prune => {
+            with_shared_lock(&opened, LockPurpose::Prune, || prune::prune(&opened, Timestamp::now))?
         }
+        WorkerRequest::Check { reads_data } => survey::check(&opened, |_| reads_data)?,
         WorkerRequest::CheckPart { part, parts } => {
-            let subset = ReadSubsetOption::IdSubSet((part, parts));
-            let options = CheckOptions::default().read_data(true).read_data_subset(subset);
-            check_repository(&opened, options)?;
+            survey::check(&opened, |pack| pack.as_u32() % parts.max(1) + 1 == part)?
         }
     }
     Ok(WorkerFrame::Done)
@@ -178,28 +142,17 @@ fn may_expire(inventory: &Inventory, backup: &Backup, cluster: ClusterId, now_ms
             .is_some_and(|claim| now_ms.saturating_sub(claim.at_ms.max(backup.created_at_ms)) > MONTH_MS)
 }
 
-fn discard_repository(backend: &MonitoredBackend) -> Result<(), BackupError> {
-    let list = |kind| backend.list(kind).map_err(from_rustic);
-    if !list(FileType::Snapshot)?.is_empty() || !list(FileType::Index)?.is_empty() {
+fn discard_repository(repository: &OpenRepository) -> Result<(), BackupError> {
+    let backend = &repository.backend;
+    if !backend.list(FileKind::Snapshot)?.is_empty() || !backend.list(FileKind::Index)?.is_empty() {
         return Err(BackupError::Target("the repository is not empty".to_owned()));
     }
-    for kind in [FileType::Config, FileType::Key] {
-        for id in list(kind)? {
-            backend.remove(kind, &id, false).map_err(from_rustic)?;
+    for kind in [FileKind::Config, FileKind::Key] {
+        for id in backend.list(kind)?.keys() {
+            backend.remove(kind, id)?;
         }
     }
     Ok(())
-}
-
-pub fn check_repository(opened: &OpenRepository, options: CheckOptions) -> Result<(), BackupError> {
-    let found = opened.check(options).map_err(from_rustic)?;
-    found.is_ok().map_err(|_| {
-        let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
-        let first: Vec<String> = findings
-            .flat_map(|text| text.lines().next().map(str::to_owned))
-            .collect();
-        BackupError::Damaged(format!("{} errors, starting with: {}", found.0.len(), first.join("; ")))
-    })
 }
 
 /// The backups that are not to be kept, for each VM and plan by itself.
@@ -244,16 +197,8 @@ fn apply_retention(mut snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<
     Ok(unwanted.map(|judged| judged.snapshot).collect())
 }
 
-/// Needs no exclusive lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
-pub fn prune_repository(opened: &OpenRepository) -> Result<(), BackupError> {
-    let options = PruneOptions::default();
-    let plan = opened.prune_plan(&options).map_err(from_rustic)?;
-    opened.prune(&options, plan).map_err(from_rustic)
-}
-
 #[cfg(test)]
 mod tests {
-    use rustic_core::jiff::Timestamp;
     use rustic_core::jiff::tz::TimeZone;
 
     use super::*;

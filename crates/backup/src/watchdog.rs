@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use plasmavmc_backup_protocol::BackupError;
-use rustic_core::RusticResult;
+use rustic_core::{ErrorKind, RusticError, RusticResult};
 
-use crate::error::{TARGET_TIMEOUT, error_message};
+use crate::error::TARGET_TIMEOUT;
 use crate::upload::Uploads;
 
 /// What has happened at the target.
@@ -18,9 +18,9 @@ pub struct TargetWatchdog {
     /// The start times of the accesses in progress.
     in_flight: Mutex<Vec<Instant>>,
     /// rustic skips a file that it cannot save, and goes on.
-    pub failed_write: Mutex<Option<String>>,
-    /// Whether any access has failed. Then an error says nothing about the repository itself.
-    last_error: Mutex<Option<String>>,
+    pub failed_write: Mutex<Option<BackupError>>,
+    /// Whether any access of rustic has failed. Then its error says nothing about the repository itself.
+    last_error: Mutex<Option<BackupError>>,
 }
 
 impl TargetWatchdog {
@@ -29,19 +29,19 @@ impl TargetWatchdog {
         let hangs = self.in_flight.lock().first().is_some_and(|begun| {
             begun.elapsed() > TARGET_TIMEOUT && !self.uploads.has_progressed_within(TARGET_TIMEOUT)
         });
-        let failed = self.failed_write.lock().clone().map(BackupError::Target);
+        let failed = self.failed_write.lock().clone();
         failed.or(hangs.then_some(BackupError::Hangs(TARGET_TIMEOUT.as_secs())))
     }
 
     /// Blames the target for an error that has followed from one of its own.
     pub fn attribute_error(&self, error: BackupError) -> BackupError {
         match (error, self.last_error.lock().clone()) {
-            (BackupError::Damaged(_), Some(failed)) => BackupError::Target(failed),
+            (BackupError::Damaged(_), Some(failed)) => failed,
             (error, _) => error,
         }
     }
 
-    pub fn take_last_error(&self) -> Option<String> {
+    pub fn take_last_error(&self) -> Option<BackupError> {
         self.last_error.lock().take()
     }
 
@@ -56,9 +56,13 @@ impl TargetWatchdog {
         done
     }
 
-    pub fn track_fallible_access<T>(&self, access: impl FnOnce() -> RusticResult<T>) -> RusticResult<T> {
-        self.track_access(access)
-            .inspect_err(|error| *self.last_error.lock() = Some(error_message(error)))
+    /// Keeps the error, because rustic turns it into text.
+    pub fn pass_to_rustic<T>(&self, outcome: Result<T, BackupError>) -> RusticResult<T> {
+        outcome.map_err(|error| {
+            let converted = RusticError::new(ErrorKind::Backend, error.to_string());
+            *self.last_error.lock() = Some(error);
+            converted
+        })
     }
 }
 

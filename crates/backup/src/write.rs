@@ -4,27 +4,28 @@
 //! known to have every file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::io::Cursor;
+use std::io::{self, Cursor, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 
 use parking_lot::Mutex;
 use plasmavmc_backup_protocol::{Backup, BackupError, NewBackup, WorkerFrame};
-use plasmavmc_types::Inventory;
+use plasmavmc_types::{Inventory, RepositoryFault};
 use rustic_core::jiff::tz::TimeZone;
 use rustic_core::jiff::{SignedDuration, Timestamp};
-use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
-use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
+use rustic_core::repofile::{BlobType, Metadata, Node, NodeType, SnapshotFile};
+use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 
-use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
-use crate::owners;
-use crate::read::{
-    BackupTree, DISK_SIZES_FILE, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, load_index, parse_backup,
-};
+use crate::index::{self, Pack, PackState};
+use crate::pack::PieceKey;
+use crate::read::{BackupTree, DISK_SIZES_FILE, DISKS_DIR, METADATA_DIR, block_start, parse_backup};
+use crate::reader::Reader;
+use crate::repository::OpenRepository;
+use crate::storage::{FileKind, Listing};
 use crate::upload::Uploads;
+use crate::{owners, receipts};
 
 const README: &str = include_str!("README.txt");
 
@@ -51,38 +52,128 @@ impl ReadSource for ChannelSource {
     }
 }
 
-/// The disks of a backup, with their sizes. Fails unless the repository has the files with all their data, whatever its
-/// index says.
-fn verify_disks(
-    repository: &IndexedRepository,
-    snapshot: SnapshotFile,
-) -> Result<(DiskSizes, BTreeMap<String, ParentBlocks>), BackupError> {
-    let packs: BTreeSet<PackId> = repository.list().map_err(from_rustic)?.collect();
-    let is_stored = |piece: &DataId| match repository.get_index_entry(piece).map_err(from_rustic)?.pack {
-        pack if packs.contains(&pack) => Ok(()),
-        pack => Err(BackupError::Damaged(format!(
-            "pack file {pack} is missing. Run 'restic rebuild-index' so that the next backup stores that data again"
-        ))),
+/// What a backup consists of.
+#[derive(Default)]
+struct Contents {
+    blocks: BTreeMap<String, ParentBlocks>,
+    trees: Vec<PieceKey>,
+    /// The packs that it needs and that pruning has marked, by their positions in the index.
+    marked_packs: BTreeSet<u32>,
+}
+
+/// Fails unless the repository has the files with all data of a backup, whatever its index says.
+fn find_contents(reader: &Reader<'_>, snapshot: &SnapshotFile) -> Result<Contents, BackupError> {
+    let index = &reader.index;
+    let pack_files = reader.repository.backend.list(FileKind::Pack)?;
+    let mut contents = Contents::default();
+    let mut require = |key: PieceKey| {
+        let places = index.places_of(key);
+        let Some(place) = places.iter().find(|it| pack_files.contains_key(&index.pack(**it).id)) else {
+            for place in places {
+                let file = FileKind::Pack.path(&index.pack(*place).id);
+                reader.repository.report(RepositoryFault::MissingPack(file));
+            }
+            return Err(reader.lost_piece_error(key));
+        };
+        if index.pack(*place).state == PackState::Marked {
+            contents.marked_packs.insert(place.pack);
+        }
+        Ok(())
     };
-    let files = BackupTree { repository, snapshot };
-    let (sizes, mut disks) = (files.disk_sizes()?, BTreeMap::<String, ParentBlocks>::new());
-    for file in files.list_dir(&[METADATA_DIR])? {
-        file.content.iter().flatten().try_for_each(is_stored)?;
+    let mut directories = vec![(Vec::<String>::new(), *snapshot.tree)];
+    while let Some((path, tree)) = directories.pop() {
+        require((BlobType::Tree, tree))?;
+        contents.trees.push((BlobType::Tree, tree));
+        for node in reader.read_tree(tree)? {
+            for chunk in node.content.iter().flatten() {
+                require((BlobType::Data, **chunk))?;
+            }
+            match (&path[..], node.subtree) {
+                ([_, disk, _], _) => {
+                    let blocks = contents.blocks.entry(disk.clone()).or_default();
+                    blocks.insert(block_start(&node)?, (node.meta.size, node.meta.mtime));
+                }
+                (_, Some(subtree)) => directories.push(([&path[..], &[node.name]].concat(), *subtree)),
+                (_, None) => {}
+            }
+        }
     }
-    for name in sizes.keys() {
-        let blocks = disks.entry(name.clone()).or_default();
-        files.for_each_block(name, |start, block| {
-            blocks.insert(start, (block.meta.size, block.meta.mtime));
-            block.content.iter().flatten().try_for_each(is_stored)
-        })?;
+    Ok(contents)
+}
+
+/// Makes the marked packs of a backup live again. Returns whether there were any.
+fn revive_packs(reader: &Reader<'_>, contents: &Contents) -> Result<bool, BackupError> {
+    let revived = contents.marked_packs.iter().map(|position| Pack {
+        state: PackState::Live,
+        time: Some(Timestamp::now()),
+        ..reader.index.packs[*position as usize].clone()
+    });
+    index::write(reader.repository, revived)?;
+    Ok(!contents.marked_packs.is_empty())
+}
+
+/// The backup from which blocks that have not changed are taken.
+#[derive(Default)]
+struct Parent {
+    sizes: DiskSizes,
+    blocks: BTreeMap<String, ParentBlocks>,
+}
+
+/// `None`: it is not safe to build on it.
+fn read_parent(files: &mut BackupTree<'_>) -> Result<Option<Parent>, BackupError> {
+    let contents = find_contents(&files.reader, &files.snapshot)?;
+    if revive_packs(&files.reader, &contents)? {
+        files.reader = Reader::new(files.reader.repository)?;
     }
-    Ok((sizes, disks))
+    // rustic reads these directories again, from any copy, and would take the blocks of a forged one.
+    let index = &files.reader.index;
+    for places in contents.trees.iter().map(|key| index.places_of(*key)) {
+        if places.len() == 1 {
+            continue;
+        }
+        for place in places.iter().filter(|it| index.pack(**it).state == PackState::Live) {
+            if files.reader.read_copy(*place)?.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+    let sizes = files.disk_sizes()?;
+    let mut blocks = contents.blocks;
+    for disk in sizes.keys() {
+        blocks.entry(disk.clone()).or_default();
+    }
+    Ok(Some(Parent { sizes, blocks }))
+}
+
+/// Also returns the index files that the parent was found in.
+fn find_parent(
+    repository: &OpenRepository,
+    new: &NewBackup,
+    inventory: &Inventory,
+    snapshots: Vec<SnapshotFile>,
+) -> Result<(Option<Parent>, Listing), BackupError> {
+    let reader = Reader::new(repository)?;
+    let Some(id) = &new.parent else {
+        return Ok((None, reader.index.files));
+    };
+    let snapshot = snapshots.into_iter().find(|it| it.id.to_hex().as_str() == id);
+    let Some(snapshot) = snapshot else {
+        // Another cluster that had the VM meanwhile may have deleted it.
+        if new.ids.iter().all(|vm| inventory.claims_of(*vm).next().is_none()) {
+            repository.report(RepositoryFault::MissingBackup(id.clone()));
+        }
+        return Ok((None, reader.index.files));
+    };
+    let mut files = BackupTree { reader, snapshot };
+    // A parent that is damaged is only a reason to read everything.
+    let parent = read_parent(&mut files).unwrap_or_default();
+    Ok((parent, files.reader.index.files))
 }
 
 /// Reads back what a backup has added to the one before. Its other blocks only have to be there.
-pub fn verify_backup(repository: &IndexedRepository, id: &str) -> Result<(), BackupError> {
-    let files = BackupTree::find(repository, id)?;
-    let (sizes, _) = verify_disks(repository, files.snapshot.clone())?;
+pub fn verify_backup(files: &BackupTree<'_>) -> Result<(), BackupError> {
+    find_contents(&files.reader, &files.snapshot)?;
+    let sizes = files.disk_sizes()?;
     for file in files.list_dir(&[METADATA_DIR])? {
         files.read_file(&file)?;
     }
@@ -97,8 +188,17 @@ pub fn verify_backup(repository: &IndexedRepository, id: &str) -> Result<(), Bac
     })
 }
 
-/// Prepares a snapshot that has no other file.
-pub fn archive_readme(repository: &IndexedRepository, snapshot: SnapshotFile) -> Result<(), BackupError> {
+fn commit_snapshot(repository: &OpenRepository) -> Result<(), BackupError> {
+    let id = repository.backend.commit_snapshot()?;
+    // The snapshot exists, so this must not fail it. The next pruning makes up for the receipt.
+    if let Err(error) = receipts::write(repository, id) {
+        eprintln!("snapshot {id} has no receipt: {error}");
+    }
+    Ok(())
+}
+
+/// Writes a snapshot that has only the README. It needs no index, so it is quick, and no forged one can stop it.
+pub fn write_empty_snapshot(repository: &OpenRepository, snapshot: SnapshotFile) -> Result<(), BackupError> {
     let (entries, taken) = sync_channel(1);
     let mut feeder = SnapshotFeeder {
         entries,
@@ -115,10 +215,10 @@ pub fn archive_readme(repository: &IndexedRepository, snapshot: SnapshotFile) ->
     drop(feeder);
     let (source, mut options) = (ChannelSource(Mutex::new(Some(taken))), BackupOptions::default());
     options.parent_opts.force = true;
-    repository
-        .archive(&options, &source, snapshot, &["/".into()])
-        .map(drop)
-        .map_err(from_rustic)
+    let archiver = repository.archiver(Listing::new())?;
+    let archived = archiver.archive(&options, &source, snapshot, &["/".into()]);
+    archived.map_err(from_rustic)?;
+    commit_snapshot(repository)
 }
 
 fn new_snapshot(new: &NewBackup, inventory: &Inventory) -> SnapshotFile {
@@ -145,26 +245,23 @@ fn new_snapshot(new: &NewBackup, inventory: &Inventory) -> SnapshotFile {
     snapshot
 }
 
-pub fn write_backup(
-    opened: OpenRepository,
-    backend: &Arc<MonitoredBackend>,
+/// `connect` gets the sizes of the disks in the parent, and returns the frames of the backup.
+pub fn write_backup<R: Read + Send + 'static>(
+    repository: &OpenRepository,
     new: NewBackup,
+    connect: impl FnOnce(DiskSizes) -> io::Result<R>,
 ) -> Result<Backup, BackupError> {
-    let (inventory, snapshots) = owners::list(&opened, backend)?;
+    let (inventory, snapshots) = owners::list(repository)?;
     owners::check_owner(&inventory, &new.ids, new.author.cluster)?;
-    let repository = load_index(opened, backend)?;
-    // A parent that was deleted or is damaged is only a reason to read everything.
-    let found = snapshots
-        .into_iter()
-        .find(|it| Some(it.id.to_hex().as_str()) == new.parent.as_deref());
-    let found = found.and_then(|parent| verify_disks(&repository, parent).ok());
+    let (parent, index_files) = find_parent(repository, &new, &inventory, snapshots)?;
     let mut options = BackupOptions::default();
-    options.parent_opts.force = found.is_none();
-    if found.is_some() {
+    options.parent_opts.force = parent.is_none();
+    if parent.is_some() {
         options.parent_opts.parents.extend(new.parent.clone());
     }
-    let (sizes, parent) = found.unwrap_or_default();
-    WorkerFrame::Sizes(sizes).send(&[])?;
+    let archiver = repository.archiver(index_files)?;
+    let parent = parent.unwrap_or_default();
+    let input = io::BufReader::new(connect(parent.sizes)?);
     let snapshot = new_snapshot(&new, &inventory);
     let time = snapshot.time.timestamp();
     let (entries, taken) = sync_channel(1);
@@ -172,13 +269,14 @@ pub fn write_backup(
         entries,
         time,
         fed: (0, 0),
-        uploads: Arc::clone(&backend.watchdog.uploads),
+        uploads: Arc::clone(&repository.backend.watchdog.uploads),
     };
-    let feeding = std::thread::Builder::new().spawn(move || feeder.feed_from_stdin(&new.sizes, parent))?;
+    let feeding = std::thread::Builder::new().spawn(move || feeder.feed(input, &new.sizes, parent.blocks))?;
     let source = ChannelSource(Mutex::new(Some(taken)));
-    let snapshot = repository
+    let snapshot = archiver
         .archive(&options, &source, snapshot, &["/".into()])
         .map_err(from_rustic)?;
+    drop(archiver);
     let fed = feeding
         .join()
         .map_err(|_| BackupError::Worker("the process crashed".to_owned()))??;
@@ -190,15 +288,16 @@ pub fn write_backup(
     let backup = backup.ok_or_else(|| {
         BackupError::Damaged(format!("expected to save {fed:?} files and bytes, but saved {saved:?}"))
     })?;
-    // With the index as it is stored now.
-    let repository = load_index(repository.drop_index(), backend)?;
-    verify_disks(&repository, snapshot)?;
+    // With the index as it is stored now. Pruning may have marked packs that this backup has come to use.
+    let reader = Reader::new(repository)?;
+    revive_packs(&reader, &find_contents(&reader, &snapshot)?)?;
     // The upload may have taken days.
-    owners::check_owner(&owners::list(&repository, backend)?.0, &new.ids, new.author.cluster)?;
-    backend.commit_snapshot().map(|()| backup)
+    owners::check_owner(&owners::list(repository)?.0, &new.ids, new.author.cluster)?;
+    commit_snapshot(repository)?;
+    Ok(backup)
 }
 
-/// Turns the frames on standard input into the files of a snapshot.
+/// Turns the frames of the server into the files of a snapshot.
 struct SnapshotFeeder {
     entries: SyncSender<SourceEntry>,
     time: Timestamp,
@@ -217,12 +316,12 @@ impl SnapshotFeeder {
         }
     }
 
-    fn feed_from_stdin(
+    fn feed(
         mut self,
+        mut input: impl io::BufRead,
         sizes: &BTreeMap<String, u64>,
         mut parent: BTreeMap<String, ParentBlocks>,
     ) -> Result<(u64, u64), BackupError> {
-        let mut input = io::stdin().lock();
         let mut files = BTreeMap::from([
             ("README".to_owned(), README.as_bytes().to_vec()),
             (DISK_SIZES_FILE.to_owned(), serde_json::to_vec(sizes)?),

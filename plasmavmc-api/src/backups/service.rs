@@ -8,7 +8,7 @@ use plasmavmc_core::operations::plans::in_dependency_order;
 use plasmavmc_core::operations::sites::{Reclaim, hand_over_workflow};
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_core::vms::lifecycle::{check_not_restoring, check_not_transferred};
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
@@ -22,7 +22,7 @@ use plasmavmc_proto::api::{
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, peers};
 use plasmavmc_types::{
-    Backup, BackupState, DiskTask, Inventory, RepositoryTask, ShortName, Task, TransferState, VmRecord,
+    Backup, BackupState, DiskTask, Inventory, Reason, RepositoryTask, ShortName, Task, TransferState, VmRecord,
 };
 use tonic::{Request, Response};
 
@@ -38,6 +38,59 @@ pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Resu
     backend.catch_up().await?;
     let (name, target) = backend.read_view(|view| find_target(view, target))?;
     Ok((name, host.list_backups(&target.repository).await?))
+}
+
+/// Reads nothing of the backup, so it also deletes one that is damaged, and forgets one that is missing.
+async fn delete(host: &dyn LocalHost, backend: &Backend, target: &str, prefix: &str) -> Result<(), ApiError> {
+    let (name, inventory) = list(host, backend, target).await?;
+    let (_, target) = backend.read_view(|view| find_target(view, name.as_str()))?;
+    let matching = Vec::from_iter(inventory.backups.iter().filter(|it| it.id.starts_with(prefix)));
+    let id = match matching[..] {
+        _ if prefix.is_empty() => None,
+        [] => backups::faults::find_missing(&target, prefix),
+        [backup] => {
+            backend.read_view(|view| check_deletion(view, &name, &inventory, backup))?;
+            Some(backup.id.clone())
+        }
+        _ => None,
+    };
+    let not_found = || {
+        rejection(
+            Reason::BackupNotFound,
+            format!("backup {prefix:.64} not found in the repository"),
+        )
+    };
+    let id = id.ok_or_else(not_found)?;
+    host.delete_backup(&target.repository, id.clone()).await?;
+    let forget = |state: &mut BackupState| {
+        state.last.take_if(|last| last.id == id);
+        state.booted.take_if(|booted| booted.id == id);
+    };
+    let forget_in_vm = |view: &ClusterView| {
+        let vm = view.vms.keys().find(|vm| {
+            let state = backups::backup_state(view, **vm, &name);
+            state.last.is_some_and(|it| it.id == id) || state.booted.is_some_and(|it| it.id == id)
+        })?;
+        Some(backups::edit_backup_state(view, *vm, &name, forget))
+    };
+    backend.change(|view| Ok(forget_in_vm(view))).await?;
+    backend
+        .change(|view| Ok(backups::faults::record_deletion(view, &name, &id)))
+        .await
+}
+
+fn check_deletion(
+    view: &ClusterView,
+    target: &ShortName,
+    inventory: &Inventory,
+    backup: &Backup,
+) -> Result<(), Rejection> {
+    let vm = restored::current_vm_id(view, backup.vm);
+    let remedy = "only its owner deletes its backups. If that cluster is gone, use 'restic forget --prune'";
+    transfer::check_owner(view, inventory, vm, remedy)?;
+    view.vms.get(&vm).map_or(Ok(()), check_not_transferred)?;
+    let mut readers = live_restore::reading_from(view, target).filter(|(_, restore)| restore.backup == backup.id);
+    readers.try_for_each(|(record, _)| check_not_restoring(&view.vms[&record.id()]))
 }
 
 /// The target through which these VMs, or any that were lost, have left. It may have been removed since.
@@ -260,33 +313,7 @@ impl BackupService for Api {
 
     async fn delete_backup(&self, request: Request<DeleteBackupRequest>) -> RpcResult<DeleteBackupResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, saved) =
-            restore::read_manifest(&*self.member()?.local, &backend, &request.target, &request.id).await?;
-        let (vm, id) = (saved.backup.vm, saved.backup.id);
-        let repository = targets::repository(&backend, target.as_str())?;
-        let inventory = self.member()?.local.list_backups(&repository).await?;
-        backend
-            .read_view(|view| {
-                transfer::check_owner(
-                    view,
-                    &inventory,
-                    vm,
-                    "only its owner deletes its backups. If that cluster is gone, use 'restic forget'",
-                )?;
-                view.vms.get(&vm).map_or(Ok(()), check_not_transferred)?;
-                let mut readers = live_restore::reading_from(view, &target).filter(|(_, restore)| restore.backup == id);
-                readers.try_for_each(|(record, _)| check_not_restoring(&view.vms[&record.id()]))
-            })
-            .map_err(ApiError::from)?;
-        self.member()?.local.delete_backup(&repository, id.clone()).await?;
-        let forget = |state: &mut BackupState| {
-            state.last.take_if(|last| last.id == id);
-            state.booted.take_if(|booted| booted.id == id);
-        };
-        let exists = |view: &ClusterView| snapshots::restore_points(view, vm).backups.contains_key(&target);
-        backend
-            .change(|view| Ok(exists(view).then(|| backups::edit_backup_state(view, vm, &target, forget))))
-            .await?;
+        delete(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         Ok(Response::new(DeleteBackupResponse {}))
     }
 

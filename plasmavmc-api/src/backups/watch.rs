@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::backups::take_over::is_own;
-use plasmavmc_core::backups::{edit_target, rehearsal, transfer, watch};
+use plasmavmc_core::backups::{edit_target, faults, rehearsal, transfer, watch};
 use plasmavmc_core::operations::workflow::{WorkflowBuilder, is_transient_error};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::TakeOverOptions;
@@ -102,6 +102,7 @@ async fn look(member: &Member, name: &ShortName) -> Result<(), ApiError> {
                 .filter(|vm| transfer::can_lose(view, *vm, name)),
         )
     });
+    let expected = backend.read_view(|view| faults::expected_backups(view, name));
     let (_, inventory) = list(&*member.local, backend, name.as_str()).await?;
     for vm in owned {
         if let Some(owner) = backend.read_view(|view| transfer::other_owner(view, &inventory, vm)) {
@@ -111,6 +112,9 @@ async fn look(member: &Member, name: &ShortName) -> Result<(), ApiError> {
                 .await?;
         }
     }
+    backend
+        .change(|view| Ok(faults::record_listing(view, name, &expected, &inventory)))
+        .await?;
     if backend.read_view(|view| view.backup_targets.get(name).is_some_and(|it| it.value.watch.is_some())) {
         watch_other_cluster(member, name, &inventory).await?;
     }

@@ -1,6 +1,7 @@
 //! The backups of VMs, and what is wrong with them.
 
 pub mod boot_test;
+pub mod faults;
 pub mod live_restore;
 pub mod rehearsal;
 pub mod restored;
@@ -346,10 +347,16 @@ fn own_problems(target: &BackupTarget) -> impl Iterator<Item = (&'static str, Ca
         .filter(|_| target.watch.is_some());
     let all = [
         (
+            "faults",
+            Cause::BackupFailed,
+            SHORT_DELAY_MS,
+            (!target.faults.is_empty()).then(|| target.faults.to_string()),
+        ),
+        (
             "target",
             Cause::BackupFailed,
             LONG_DELAY_MS,
-            Some(target.problem.clone()).filter(|it| !it.is_empty()),
+            target.failure.as_ref().map(ToString::to_string),
         ),
         (
             "unreachable",
@@ -537,42 +544,9 @@ pub fn edit_target(
     write.put_if_revision(stored.revision, Entry::BackupTarget(name.clone(), target))
 }
 
-/// Only a full check clears a problem that begins like this, and nothing else replaces it.
-const DAMAGED_PREFIX: &str = "its data is damaged";
-
-pub fn is_damaged(view: &ClusterView, target: &ShortName) -> bool {
-    let target = view.backup_targets.get(target);
-    target.is_some_and(|it| it.value.problem.starts_with(DAMAGED_PREFIX))
-}
-
-fn record_target_failure(target: &mut BackupTarget, work: RepositoryTask, is_damage: bool, text: &str) {
-    target.problem = match work {
-        RepositoryTask::WeeklyCheck | RepositoryTask::Check { reads_data: true } if is_damage => {
-            format!("{DAMAGED_PREFIX}: {text}")
-        }
-        _ if target.problem.starts_with(DAMAGED_PREFIX) => return,
-        RepositoryTask::Prune => format!("its pruning failed: {text}"),
-        RepositoryTask::WeeklyCheck | RepositoryTask::Check { .. } => format!("its check failed: {text}"),
-    };
-}
-
-/// Clears the problem of a target, if `work` would have found it again. A full check clears every problem.
-pub fn record_target_success(view: &ClusterView, name: &ShortName, work: RepositoryTask) -> Transaction {
-    let prefix = match work {
-        RepositoryTask::Prune => "its pruning",
-        RepositoryTask::WeeklyCheck | RepositoryTask::Check { reads_data: false } => "its check",
-        RepositoryTask::Check { reads_data: true } => "",
-    };
-    edit_target(view, name, Transaction::new(), |target| {
-        if target.problem.starts_with(prefix) {
-            target.problem.clear();
-        }
-    })
-}
-
 /// Returns the transaction that records an operation's failure.
 pub fn record_failure(view: &ClusterView, task: &Task, error: &OperationError, now_ms: u64) -> Transaction {
-    let (text, is_damage) = (error.message.as_str(), error.is(Reason::RepositoryDamaged));
+    let text = error.message.as_str();
     let failure = Some(BackupFailure {
         at_ms: now_ms,
         text: text.to_owned(),
@@ -592,7 +566,7 @@ pub fn record_failure(view: &ClusterView, task: &Task, error: &OperationError, n
             _ => Transaction::new(),
         },
         Task::Repository { target, work } => edit_target(view, target, Transaction::new(), |it| {
-            record_target_failure(it, *work, is_damage, text);
+            faults::record_failure(it, *work, error);
         }),
         _ => Transaction::new(),
     }

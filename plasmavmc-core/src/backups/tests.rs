@@ -333,35 +333,6 @@ fn a_vm_that_waits_for_its_first_backup_behind_another_one_is_not_overdue() {
     assert!(is_overdue(&planned()) && !is_overdue(&behind_one_of(1)) && is_overdue(&behind_one_of(31)));
 }
 
-#[test]
-fn the_problem_of_a_target_is_cleared_only_by_work_that_would_have_found_it() {
-    use RepositoryTask::{Check, Prune, WeeklyCheck};
-    let (quick, full) = (Check { reads_data: false }, Check { reads_data: true });
-    for (failed, is_damage, succeeded, is_cleared) in [
-        (Prune, false, Prune, true),
-        (Prune, false, WeeklyCheck, false),
-        (quick, true, WeeklyCheck, true),
-        (quick, true, Prune, false),
-        (WeeklyCheck, true, WeeklyCheck, false),
-        (WeeklyCheck, true, full, true),
-    ] {
-        let mut view = planned().view;
-        let task = Task::Repository {
-            target: name("nas"),
-            work: failed,
-        };
-        let reason = if is_damage {
-            Reason::RepositoryDamaged
-        } else {
-            Reason::TargetFails
-        };
-        assert!(record_failure(&view, &task, &reason.error("why"), 0).apply_to(&mut view, 900));
-        assert!(record_target_success(&view, &name("nas"), succeeded).apply_to(&mut view, 901));
-        let problem = &view.backup_targets[&name("nas")].value.problem;
-        assert_eq!(problem.is_empty(), is_cleared, "{failed:?}, then {succeeded:?}");
-    }
-}
-
 pub fn backup_task() -> DiskTask {
     DiskTask::Backup {
         target: name("nas"),

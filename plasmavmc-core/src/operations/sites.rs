@@ -6,7 +6,7 @@ use plasmavmc_types::{
 };
 
 use super::workflow::WorkflowBuilder;
-use crate::backups::is_damaged;
+use crate::backups::faults::is_damaged;
 use crate::backups::transfer::{check_can_leave, new_claims, other_owner, should_run};
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, check_not_transferred, is_paused, rejection};

@@ -137,8 +137,8 @@ impl Restorer {
             .with_view(|view| Some(view.backup_targets.get(target)?.value.repository.clone()));
         let repository =
             repository.ok_or_else(|| DisksError::Peer(format!("backup target {target} was removed: add it again")))?;
-        let cache = Some(self.disks.context.backup_cache.as_path());
-        Ok(BackupWorker::open_backup(&repository, cache, &self.record.backup)
+        let setup = &self.disks.context.backup_workers;
+        Ok(BackupWorker::open_backup(&repository, setup, &self.record.backup)
             .await?
             .0)
     }

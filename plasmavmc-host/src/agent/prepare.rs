@@ -326,7 +326,10 @@ impl Provisioner {
             cache,
             vm_locks: Arc::clone(&deps.images.vm_locks),
             images: deps.images,
-            backup_cache: config.state_dir.join("backup-cache"),
+            backup_workers: plasmavmc_disks::backup_worker::WorkerSetup {
+                cache: Some(config.state_dir.join("backup-cache")),
+                faults: Default::default(),
+            },
             storage_address: config.storage_address,
             replica_ports: config.replica_ports.clone(),
             resync_mb: config.resync_mb,

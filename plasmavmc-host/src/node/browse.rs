@@ -6,7 +6,7 @@ use futures::{StreamExt, stream};
 use plasmavmc_api::ApiError;
 use plasmavmc_api::transfer::TransferStream;
 use plasmavmc_backup_protocol::{BackupError, FileEntry, WorkerFrame, WorkerRequest};
-use plasmavmc_disks::backup_worker::{BackupWorker, repository_error, unexpected_frame};
+use plasmavmc_disks::backup_worker::{BackupWorker, WorkerSetup, repository_error, unexpected_frame};
 use plasmavmc_proto::api::{BackupFile, BrowseBackupRequest, BrowseBackupResponse};
 use plasmavmc_types::{Reason, Repository};
 use tokio::sync::Semaphore;
@@ -19,7 +19,7 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn open(
     repository: &Repository,
-    cache: Option<&std::path::Path>,
+    setup: &WorkerSetup,
     BrowseBackupRequest {
         id, path, with_content, ..
     }: BrowseBackupRequest,
@@ -27,7 +27,7 @@ pub async fn open(
     let permit = WORKERS.try_acquire().map_err(|_| {
         Reason::TooManyOperations.error("too many files are being read from backups: try again when one is done")
     })?;
-    let worker = BackupWorker::start(repository, cache, WorkerRequest::Browse { id, path, with_content }).await?;
+    let worker = BackupWorker::start(repository, setup, WorkerRequest::Browse { id, path, with_content }).await?;
     let responses = stream::try_unfold((worker, permit), |(mut worker, permit)| async {
         let response = next_response(&mut worker).await?;
         Ok(response.map(|response| (response, (worker, permit))))

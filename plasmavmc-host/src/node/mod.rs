@@ -20,12 +20,11 @@ mod volumes;
 use plasmavmc_api::transfer::TransferStream;
 use std::fmt;
 use std::ops::Deref;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_backup_protocol::WorkerRequest;
-use plasmavmc_disks::backup_worker::BackupWorker;
+use plasmavmc_disks::backup_worker::{BackupWorker, WorkerSetup};
 use plasmavmc_identity::Keyring;
 use plasmavmc_images::catalogue::Catalogue;
 use plasmavmc_images::import::SourceFormat;
@@ -76,8 +75,10 @@ pub struct LocalNodeInner {
 }
 
 impl LocalNode {
-    fn backup_cache(&self) -> Option<&Path> {
-        Some(&self.disks.as_ref()?.context.backup_cache)
+    /// A witness has no cache.
+    fn worker_setup(&self) -> WorkerSetup {
+        let disks = self.disks.as_ref();
+        disks.map(|it| it.context.backup_workers.clone()).unwrap_or_default()
     }
 
     fn find_vm(&self, reference: &str) -> Result<VmId, ApiError> {
@@ -169,26 +170,28 @@ impl LocalHost for LocalNode {
     }
 
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Create).await?)
+        Ok(BackupWorker::run_request(repository, &WorkerSetup::default(), WorkerRequest::Create).await?)
     }
 
     async fn open_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Open).await?)
+        Ok(BackupWorker::run_request(repository, &WorkerSetup::default(), WorkerRequest::Open).await?)
     }
 
     async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Discard).await?)
+        Ok(BackupWorker::run_request(repository, &WorkerSetup::default(), WorkerRequest::Discard).await?)
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Inventory, ApiError> {
         let owned = repository.clone();
-        let cache = self.backup_cache().map(Path::to_owned);
-        let list = async move { Ok(BackupWorker::list(&owned, cache.as_deref()).await?) };
+        let setup = self.worker_setup();
+        let list = async move { Ok(BackupWorker::list(&owned, &setup).await?) };
         self.backup_listings.share(repository, list).await
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
-        Ok(BackupWorker::open_backup(repository, self.backup_cache(), &id).await?.1)
+        Ok(BackupWorker::open_backup(repository, &self.worker_setup(), &id)
+            .await?
+            .1)
     }
 
     async fn browse_backup(
@@ -196,18 +199,23 @@ impl LocalHost for LocalNode {
         repository: &Repository,
         request: api::BrowseBackupRequest,
     ) -> Result<TransferStream<api::BrowseBackupResponse>, ApiError> {
-        browse::open(repository, self.backup_cache(), request).await
+        browse::open(repository, &self.worker_setup(), request).await
     }
 
     async fn write_claims(&self, repository: &Repository, claims: Vec<Claim>) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, self.backup_cache(), WorkerRequest::Claim(claims)).await?)
+        Ok(BackupWorker::run_request(repository, &self.worker_setup(), WorkerRequest::Claim(claims)).await?)
     }
 
     async fn verify_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Verify { id }).await?)
+        Ok(BackupWorker::run_request(
+            repository,
+            &self.worker_setup().without_cache(),
+            WorkerRequest::Verify { id },
+        )
+        .await?)
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        Ok(BackupWorker::run_request(repository, None, WorkerRequest::Delete { id }).await?)
+        Ok(BackupWorker::run_request(repository, &WorkerSetup::default(), WorkerRequest::Delete { id }).await?)
     }
 }

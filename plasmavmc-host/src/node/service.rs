@@ -157,7 +157,12 @@ impl Node for NodeService {
 
     async fn open_repository(&self, request: Request<OpenRepositoryRequest>) -> RpcResult<OpenRepositoryResponse> {
         let OpenRepositoryRequest { url, key, credentials } = request.into_inner();
-        let opened = BackupWorker::run_request(&Repository { url, key, credentials }, None, WorkerRequest::Open).await;
+        let opened = BackupWorker::run_request(
+            &Repository { url, key, credentials },
+            &Default::default(),
+            WorkerRequest::Open,
+        )
+        .await;
         opened.map_err(ApiError::from)?;
         Ok(Response::new(OpenRepositoryResponse {}))
     }

@@ -14,7 +14,10 @@ use plasmavmc_disks::backup_worker::BackupWorker;
 use plasmavmc_disks::content::is_zero;
 use plasmavmc_disks::layers::pacer::Pacer;
 use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
-use plasmavmc_types::{Backup, BackupState, LastBackup, OperationError, OperationId, Reason, ShortName, VmId};
+use plasmavmc_types::{
+    Backup, BackupState, LastBackup, OperationError, OperationId, Reason, RepositoryFault, RepositoryFaults, ShortName,
+    VmId,
+};
 use tokio::time::timeout;
 
 use super::{DiskOperation, with_notes};
@@ -47,7 +50,7 @@ pub async fn write_backup(
     backend
         .wait_for(|view| (!backups::is_prune_running(view, target)).then_some(()))
         .await?;
-    let mut writer = BackupWorker::start(&repository, operation.backup_cache(), WorkerRequest::Write(new)).await?;
+    let mut writer = BackupWorker::start(&repository, operation.worker_setup(), WorkerRequest::Write(new)).await?;
     let before = writer.read_sizes().await?;
     record_ownership(operation, vm, target).await?;
     let since = |name: &str, disk: &SealedDisk| {
@@ -81,8 +84,8 @@ pub async fn write_backup(
         })
         .await?;
     expire_backups(operation, vm, target, plan).await?;
-    let problem = operation.with_view(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
-    let text = summary(&backup, read_bytes, &sealed, problem.unwrap_or_default());
+    let faults = operation.with_view(|view| Some(view.backup_targets.get(target)?.value.faults.clone()));
+    let text = summary(&backup, read_bytes, &sealed, &faults.unwrap_or_default());
     Ok(with_notes(&text, image_notes))
 }
 
@@ -162,15 +165,15 @@ fn record_success(
     planned.retain(|plan, _| view.backup_plans.contains_key(plan));
 }
 
-/// `problem` is that of the target.
-fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: String) -> String {
+/// `faults` are those of the target.
+fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, faults: &RepositoryFaults) -> String {
     let (read, added) = (format_mib(read_bytes), format_mib(backup.added_bytes));
     let mut messages = vec![format!("backup {:.8}: {read} read, {added} added", backup.id)];
     messages.push(sealed.consistency.description().to_owned());
     messages.extend(sealed.unsealed_disk_notes(sealed.spec.disks.iter()));
-    if !problem.is_empty() {
+    if faults.iter().any(RepositoryFault::affects_new_backups) {
         messages.push(format!(
-            "the backup might not be restorable because the target has a problem: {problem}"
+            "the backup might not be restorable because the target has a problem: {faults}"
         ));
     }
     messages.join("; ")
@@ -223,7 +226,7 @@ async fn expire_backups(
         return Ok(());
     };
     operation.report_step("deleting expired backups", 0);
-    let expired = BackupWorker::run_request(&repository, operation.backup_cache(), request).await;
+    let expired = BackupWorker::run_request(&repository, operation.worker_setup(), request).await;
     expired.map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
         rejection(Reason::NotExpired, message)

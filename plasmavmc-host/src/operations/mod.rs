@@ -23,11 +23,14 @@ use plasmavmc_core::operations::replace::Replacement;
 use plasmavmc_core::snapshots::expire_replaced_disks;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_disks::backup_worker::WorkerSetup;
 use plasmavmc_disks::layers::{DiskManager, DisksError};
 use plasmavmc_store::clock::{next_tick, utc_offset_s, wall_ms};
 use plasmavmc_store::{RunningOperation, Transaction, failpoint, new_operation_id};
 use plasmavmc_types::{DiskTask, OperationError, OperationId, OperationKind, RepositoryTask, Task};
 use tokio::time::sleep_until;
+
+pub use self::repository::record_faults;
 
 /// How often plans are looked at.
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,8 +58,8 @@ impl DiskOperation {
         &self.backend
     }
 
-    fn backup_cache(&self) -> Option<&std::path::Path> {
-        Some(&self.disks.context.backup_cache)
+    fn worker_setup(&self) -> &WorkerSetup {
+        &self.disks.context.backup_workers
     }
 
     fn with_view<T>(&self, reader: impl FnOnce(&ClusterView) -> T) -> T {

@@ -16,7 +16,7 @@ use plasmavmc_core::operations::replace::delete_predecessor;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_disks::backup_worker::BackupWorker;
+use plasmavmc_disks::backup_worker::{BackupWorker, WorkerSetup};
 use plasmavmc_disks::firmware::parts_of;
 use plasmavmc_disks::layers::DisksError;
 use plasmavmc_store::clock::wall_ms;
@@ -43,10 +43,10 @@ struct DiskSource {
 async fn open_backup(
     operation: &DiskOperation,
     (target, id, is_live): BackupSource<'_>,
-    cache: Option<&std::path::Path>,
+    setup: &WorkerSetup,
 ) -> Result<(DiskSource, BackupManifest), ApiError> {
     let repository = targets::repository(operation.backend(), target.as_str())?;
-    let (reader, mut saved) = BackupWorker::open_backup(&repository, cache, id).await?;
+    let (reader, mut saved) = BackupWorker::open_backup(&repository, setup, id).await?;
     saved.backup.vm = operation.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
     let source = DiskSource {
         target: target.clone(),
@@ -92,7 +92,7 @@ pub async fn restore_in_place(
     vm: VmId,
     source: BackupSource<'_>,
 ) -> Result<String, OperationError> {
-    let (source, saved) = open_backup(operation, source, operation.backup_cache()).await?;
+    let (source, saved) = open_backup(operation, source, operation.worker_setup()).await?;
     let spec = operation.with_view(|view| {
         let vm_disks = VmDisks::for_vm(view, vm)?;
         check_disks_fit(view, &vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
@@ -175,7 +175,7 @@ pub async fn restore_as_new_vm(
     work: &DiskTask,
     source: BackupSource<'_>,
 ) -> Result<String, OperationError> {
-    let (source, saved) = open_backup(operation, source, operation.backup_cache()).await?;
+    let (source, saved) = open_backup(operation, source, operation.worker_setup()).await?;
     let notes = create_vm_from_backup(operation, (source, &saved), vm, work).await?;
     let outcome = match work {
         DiskTask::Open { rehearsal: Some(_), .. } => "the VM is starting in the networks of the rehearsal",
@@ -191,7 +191,8 @@ pub async fn test_backup(operation: &DiskOperation, vm: VmId, target: &ShortName
     let backend = operation.backend();
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
     // After a disaster, nobody has the cache.
-    let (source, saved) = open_backup(operation, (target, &last.id, true), None).await?;
+    let setup = operation.worker_setup().without_cache();
+    let (source, saved) = open_backup(operation, (target, &last.id, true), &setup).await?;
     let copy = VmId::from_uuid(operation.id.as_uuid());
     let name = VmName::new(format!("backup-test-{:.8}", snapshots::tag(operation.id))).map_err(ApiError::from)?;
     let work = DiskTask::Test { target: target.clone() };

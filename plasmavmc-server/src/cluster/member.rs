@@ -389,6 +389,8 @@ fn run_operations(member: &Arc<Member>, disks: DiskManager) {
     let engine = &member.backend.engine;
     let member = Arc::clone(member);
     engine.spawn(operations::run_scheduler(member.backend.clone()));
+    let faults = disks.context.backup_workers.faults.clone();
+    engine.spawn(operations::record_faults(member.backend.clone(), faults));
     engine.spawn(plasmavmc_api::backups::watch::run(Arc::clone(&member)));
     engine.run_operations(move |running, operation| match operation.task {
         Task::Workflow(_) => task::boxed(workflows::run(Arc::clone(&member), running)),

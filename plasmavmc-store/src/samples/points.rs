@@ -82,7 +82,13 @@ pub fn backup_target() -> BackupTarget {
         is_key_confirmed: false,
         pruned_at_ms: 1,
         checked_at_ms: None,
-        problem: "p".to_owned(),
+        failure: Some(plasmavmc_types::MaintenanceFailure {
+            was_pruning: true,
+            text: "p".to_owned(),
+        }),
+        faults: [plasmavmc_types::RepositoryFault::Junk("keys/a".to_owned())]
+            .into_iter()
+            .collect(),
         ..BackupTarget::default()
     }
 }

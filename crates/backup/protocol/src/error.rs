@@ -1,5 +1,6 @@
 //! Why a repository cannot be used. The errors travel between processes, so they contain their causes as text.
 
+use plasmavmc_types::RepositoryFaults;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -29,6 +30,8 @@ pub enum BackupError {
     Target(String),
     #[error("the repository is damaged or cannot be read: {0}")]
     Damaged(String),
+    #[error("{0}")]
+    Faulty(RepositoryFaults),
     #[error("the backup worker failed: {0}")]
     Worker(String),
 }

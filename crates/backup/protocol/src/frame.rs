@@ -6,7 +6,9 @@ use std::io::{self, BufRead, Write};
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
-use plasmavmc_types::{Author, Backup, Claim, ClusterId, Inventory, Repository, Retention, ShortName, VmId};
+use plasmavmc_types::{
+    Author, Backup, Claim, ClusterId, Inventory, Repository, RepositoryFault, Retention, ShortName, VmId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
@@ -48,6 +50,7 @@ pub enum WorkerRequest {
     /// Answered with the [`WorkerFrame::Sizes`] of the parent. Then the worker takes files, disks and [`WorkerFrame::Done`], and
     /// answers with [`WorkerFrame::Saved`].
     Write(NewBackup),
+    /// Takes the whole id. For a backup that is missing, it records that this is as it should be.
     Delete {
         id: String,
     },
@@ -96,6 +99,8 @@ pub enum WorkerFrame {
     },
     /// The worker is busy, and its target answers.
     Alive,
+    /// It can come at any time, also if the request then succeeds.
+    Fault(RepositoryFault),
     Inventory(Inventory),
     /// Of the disks, by name.
     Sizes(BTreeMap<String, u64>),

@@ -193,7 +193,13 @@ fn a_vm_neither_leaves_through_a_damaged_target_nor_is_reclaimed_after_it_has_ru
         assert_eq!(planned.is_err(), is_released || has_backup);
     }
 
-    view.backup_targets.get_mut(&target).unwrap().value.problem = crate::backups::DAMAGED_PREFIX.to_owned();
+    let damage = plasmavmc_types::RepositoryFault::DamagedPack("data/ab".to_owned());
+    view.backup_targets
+        .get_mut(&target)
+        .unwrap()
+        .value
+        .faults
+        .insert(damage);
     let refusal = hand_over_workflow(WorkflowBuilder::new(&mut new_id), &view, vm_id(1), &target);
     assert_eq!(refusal.unwrap_err().reason, Reason::RepositoryDamaged);
 }

@@ -90,7 +90,7 @@ impl DiskManager {
             self.run_live_restores(),
             self.context.revoke_nfs_locks(),
             self.context.remove_discarded_images(),
-            crate::backup_worker::limit_cache(&self.context.backup_cache),
+            crate::backup_worker::limit_cache(&self.context.backup_workers),
             Arc::clone(&self.context).maintain_fences()
         );
     }

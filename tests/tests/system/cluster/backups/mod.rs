@@ -56,6 +56,34 @@ fn a_vm_is_taken_over_paused_at_its_old_site_and_handed_back() {
     .unwrap();
 }
 
+#[test]
+fn what_is_wrong_with_a_repository_is_a_problem_until_it_is_mended() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let steps = r#"plasmavmc backup target add nas $LAB/nas >key; head -c 1M /dev/urandom >web.raw
+            plasmavmc import file web.raw --memory 64M --vcpus 1 --no-start; plasmavmc backup create web
+            id=$(ls nas/snapshots); junk=keys/$(printf %064d 7); echo junk >nas/$junk; mv nas/snapshots/$id .
+            refuses "backup $id is missing" plasmavmc backup target check nas
+            says "backup $id is missing; $junk cannot be decoded" plasmavmc cluster status
+            refuses "backup $id is missing" env RESTIC_PASSWORD=$(<key) ${SERVER%/*}/plasmavmc-backup expire nas
+            mv $id nas/snapshots; rm nas/$junk; plasmavmc backup target check nas
+            [[ $(plasmavmc cluster status) != *@(missing|decoded)* ]]
+
+            # Without the key, a server exchanges the first two chunks of the disk.
+            pack=$(find nas/data -type f -size +1000k)
+            python3 -c "$SWAP" $pack $(RESTIC_PASSWORD=$(<key) restic -r nas --no-cache --no-lock cat index $(basename $(find nas/index -type f -size +122c)))
+            refuses 'tampered with' plasmavmc backup restore web --as copy; soon says 'tampered with' plasmavmc cluster status
+
+            mv nas/config config; mkfifo nas/config; RESTIC_PASSWORD=$(<key) ${SERVER%/*}/plasmavmc-backup expire nas &
+            soon grep -q '^Seccomp:.2' /proc/$!/status; grep -q 'Max data size  *[0-9]' /proc/$!/limits; kill $!"#;
+        let swap = r#"SWAP='import json, sys
+blobs = [it for pack in json.loads("".join(sys.argv[2:]))["packs"] for it in pack["blobs"] if it["length"] > 250000]
+one, other = (slice(it["offset"], it["offset"] + it["length"]) for it in blobs[:2])
+data = bytearray(open(sys.argv[1], "rb").read()); data[one], data[other] = data[other], data[one]
+open(sys.argv[1], "wb").write(data)'"#;
+        run_script(cluster, 0, &format!("{swap}\n{steps}")).await.map(drop)
+    });
+}
+
 mod slow {
     use super::*;
 
@@ -99,12 +127,12 @@ mod slow {
 
         # A damaged repository stops nothing, and leaves nothing.
         boot=$(guest web 'micro boot-id'); mv nas/data nas/gone; mkdir nas/data
-        refuses 'target error|damaged' plasmavmc backup restore web
-        refuses 'damaged|target error' plasmavmc backup target check nas; says 'check failed' plasmavmc cluster status
+        refuses 'is missing' plasmavmc backup restore web
+        refuses 'damaged|target error' plasmavmc backup target check nas; says 'is missing' plasmavmc cluster status
         rmdir nas/data; mv nas/gone nas/data; plasmavmc backup target check nas --read-data
         mv nas away; refuses 'no repository' plasmavmc backup create web; says 'no repository' plasmavmc backup status
         mv away nas; plasmavmc backup create web; status=$(plasmavmc cluster status); echo "$status"; ls $POOL
-        [[ $status != *@(failed|no repository)* ]]
+        [[ $status != *@(failed|no repository|is missing)* ]]
         [[ $(guest web 'micro boot-id') == $boot && $(ls $POOL) != *next* ]]
 
         mkdir small; mount -t tmpfs -o size=2M small small; plasmavmc backup target add small $LAB/small >/dev/null
