@@ -18,11 +18,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Walk;
 use super::actions::Action;
-use super::disks;
 use super::judge::{has_other_replica, has_to_fail_over, is_recovering};
 use super::record::Category;
 use super::weather::{Activity, pause};
 use super::world::MEMBERS;
+use super::{backup_target, disks};
 
 const STORM: Duration = Duration::from_secs(45);
 /// How long a calm lasts after every lane has seen its VM recover.
@@ -56,6 +56,10 @@ pub enum Fault {
     FullPool,
     /// The only monitor, or the only OSD.
     CephDaemonKilled,
+    /// One directory of the backup target can be neither listed nor read.
+    TargetFails,
+    /// Whoever opens the backup target gets no answer.
+    TargetHangs,
     /// Not a fault, but to the VMs of the host it comes as unasked as one.
     Drain,
     /// Its free space is just above the limit at which guests are paused, or that at which replicas are dropped.
@@ -104,6 +108,13 @@ impl Fault {
         matches!(
             self,
             Self::DeadHost | Self::Blackout | Self::QemuStopped | Self::SmallPool | Self::FailingFlushes
+        )
+    }
+
+    fn is_of_all_hosts(self) -> bool {
+        matches!(
+            self,
+            Self::Blackout | Self::CephDaemonKilled | Self::TargetFails | Self::TargetHangs
         )
     }
 
@@ -259,7 +270,7 @@ impl Director<'_> {
             {
                 let is_in_the_way = |&(other, at): &(Fault, usize)| {
                     let is_same_target = (at == host && other.is_of_network() == fault.is_of_network())
-                        || (other == fault && fault == Fault::CephDaemonKilled);
+                        || (other == fault && fault.is_of_all_hosts());
                     is_same_target || other.needs_to_be_alone() || fault.needs_to_be_alone()
                 };
                 let is_new = !self.walk.coverage.has_met(activity.action, fault);
@@ -330,6 +341,8 @@ impl Director<'_> {
             Fault::SlowLink => self.with_slow_link(host, hold),
             Fault::FullPool => self.with_full_pools(host, 0, hold),
             Fault::CephDaemonKilled => self.without_ceph_daemon(if random.random() { "osd.0" } else { "mon.m1" }, hold),
+            Fault::TargetFails => backup_target::with_failing_directory(self.walk.world, hold, random),
+            Fault::TargetHangs => backup_target::with_hanging_config(self.walk.world, hold),
             Fault::Drain => self.drain(host),
             Fault::SmallPool => self.with_small_pools(host, hold, random),
             _ => return disks::strike(self.walk, (fault, host, target), hold, random, announce),
@@ -347,7 +360,7 @@ impl Director<'_> {
         for activity in walk.weather.activities() {
             let is_hit = match fault {
                 _ if activity.begun == target.begun => true,
-                Fault::Blackout | Fault::CephDaemonKilled => true,
+                _ if fault.is_of_all_hosts() => true,
                 Fault::QemuKilled | Fault::QemuStopped => false,
                 _ if fault.is_of_one_copy() => false,
                 _ => activity.hosts.contains(&host),

@@ -13,6 +13,7 @@
 //! A seed fixes the choices, not the timing, so a failure keeps its history and its logs.
 
 mod actions;
+mod backup_target;
 pub(crate) mod cheap_key;
 pub mod console;
 mod coverage;
@@ -113,6 +114,7 @@ pub fn run(options: &Options) -> Result<Report> {
         // A walk that was cut short has VMs in any state.
         if !walk.weather.was_cut_short() {
             tokio::task::block_in_place(|| walk.check_nothing_is_left());
+            tokio::task::block_in_place(|| backup_target::check(&walk));
         }
         world.check_logs();
         anyhow::Ok((walked, walk.coverage.save()?))

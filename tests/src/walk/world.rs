@@ -293,11 +293,15 @@ impl<'a> World<'a> {
     }
 
     fn add_backup_target(&self) -> Result<()> {
-        let repository = self.cluster.lab().directory().join("backups");
+        let repository = self.repository();
         match self.command("", &format!("backup target add backups {}", repository.display())) {
             Outcome::Done(added) => make_cheap(&repository, added["key"].as_str().context("it has no key")?),
             outcome => bail!("adding the backup target: {outcome}"),
         }
+    }
+
+    pub fn repository(&self) -> PathBuf {
+        self.cluster.lab().directory().join("backups")
     }
 
     pub fn kernel(&self) -> PathBuf {
