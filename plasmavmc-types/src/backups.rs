@@ -6,7 +6,10 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Author, LabelKey, LabelValue, OperationId, RepositoryFaults, ShortName, VmId, VmName, VmSpec};
+use crate::{
+    Author, HostId, LabelKey, LabelValue, OperationError, OperationId, RepositoryFaults, ShortName, VmId, VmName,
+    VmSpec,
+};
 
 /// How to open a repository in restic's format.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -70,7 +73,7 @@ pub struct BackupTarget {
     pub faults: RepositoryFaults,
     /// Why it could not be opened when a host last looked for the owners of its VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unreachable: Option<String>,
+    pub unreachable: Option<TargetOutage>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watch: Option<TargetWatch>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -89,6 +92,13 @@ impl fmt::Display for MaintenanceFailure {
         let work = if self.was_pruning { "pruning" } else { "check" };
         write!(f, "its {work} failed: {}", self.text)
     }
+}
+
+/// A failed attempt to list a target. Other hosts may still reach it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetOutage {
+    pub host: HostId,
+    pub error: OperationError,
 }
 
 /// How this cluster looks after the backups that another one writes.

@@ -47,7 +47,7 @@ pub use access::Role;
 pub use address::{Address, GROUP_SOCKET_NAME, SYSTEM_RUN_DIR, local_socket_name};
 pub use backups::{
     Backup, BackupManifest, BackupPlan, BackupTarget, MaintenanceFailure, RehearsalResult, Repository, Retention,
-    TargetWatch,
+    TargetOutage, TargetWatch,
 };
 pub use cpu_features::CpuFeatureSet;
 pub use devices::{

@@ -12,7 +12,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::TakeOverOptions;
 use plasmavmc_store::clock::{next_tick, wall_ms};
 use plasmavmc_store::{Transaction, new_operation_id, task};
-use plasmavmc_types::{BackupTarget, Inventory, OperationError, ShortName, Task};
+use plasmavmc_types::{BackupTarget, Inventory, OperationError, ShortName, TargetOutage, Task};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -64,10 +64,16 @@ async fn watch_target(member: Arc<Member>, name: ShortName, mut last: Option<Ins
         }
         let begun = Instant::now();
         let failure = task::boxed(look(&member, &name)).await.err().map(OperationError::from);
-        let text = failure.as_ref().map(|error| one_line(&error.message, 512));
+        let outage = failure.as_ref().map(|error| TargetOutage {
+            host: backend.host,
+            error: OperationError {
+                message: one_line(&error.message, 512),
+                ..error.clone()
+            },
+        });
         // Without a quorum, it is repeated.
         if !failure.as_ref().is_some_and(is_transient_error)
-            && record(backend, &name, |it| it.unreachable.clone_from(&text))
+            && record(backend, &name, |it| it.unreachable.clone_from(&outage))
                 .await
                 .is_ok()
         {

@@ -241,9 +241,12 @@ pub fn is_backup_running(view: &ClusterView, name: &ShortName) -> bool {
 }
 
 fn running_backups(view: &ClusterView, name: &ShortName) -> u64 {
-    unfinished_tasks(view)
-        .filter(|task| matches!(disk_task(task), Some(DiskTask::Backup { target, .. }) if target == name))
-        .count() as u64
+    let open = view.unfinished_operations();
+    open.filter(|operation| is_backup_to(operation, name)).count() as u64
+}
+
+fn is_backup_to(operation: &Operation, name: &ShortName) -> bool {
+    matches!(disk_task(&operation.task), Some(DiskTask::Backup { target, .. }) if target == name)
 }
 
 /// The share of each running backup in the upload limit of its target.
@@ -362,7 +365,7 @@ fn own_problems(target: &BackupTarget) -> impl Iterator<Item = (&'static str, Ca
             "unreachable",
             Cause::BackupFailed,
             LONG_DELAY_MS,
-            target.unreachable.clone(),
+            target.unreachable.as_ref().map(|outage| outage.error.message.clone()),
         ),
         (
             "watch",
@@ -438,17 +441,12 @@ fn overdue_message(
     }
     // A VM gets its disks at its first start. An old VM may have come into the plan just now.
     let has_data = view.vms.get(&record.id()).is_some_and(|vm| vm.has_volumes());
-    // A host backs up few VMs at a time, and first those without a backup.
+    // A host makes few first backups at a time.
     let host = VmDisks::for_vm(view, record.id()).ok().map(|disks| disks.host);
     let is_backing_up = |operation: &Operation| {
-        let is_backup = matches!(disk_task(&operation.task), Some(DiskTask::Backup { .. }));
-        is_backup && operation.host() == host && !operation.is_finished() && !is_late(operation.created_at_ms)
+        is_backup_to(operation, &plan.target) && operation.host() == host && !is_late(operation.created_at_ms)
     };
-    let is_queued = state.failure.is_none()
-        && view
-            .operations
-            .values()
-            .any(|operation| is_backing_up(&operation.value));
+    let is_queued = state.failure.is_none() && view.unfinished_operations().any(is_backing_up);
     let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
     (has_data && !is_queued && is_late(since_ms)).then(|| format!("Plan {name} has not created a backup yet"))
 }

@@ -2,16 +2,19 @@
 //!
 //! Backups may follow each other without a gap, but merges and pruning run only in one. So planned backups wait for them.
 //!
-//! Must never: let backups wait without a limit.
+//! A host has separate slots for each target, because a target may hang. It also has separate slots for full backups,
+//! which may take days.
+//!
+//! Must never: let backups wait without a limit; let one target take the slots of another.
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, DiskTask, HostId, Operation, RepositoryTask, ShortName, Task,
-    VmId,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, DiskTask, HostId, Operation, Reason, RepositoryTask,
+    ShortName, Task, VmId,
 };
 
 use super::{
-    DAY_MS, WEEK_MS, backup_state, disk_task, is_prune_running, is_target_in_use, last_backup_ms, plans_for_vm,
-    uses_target,
+    DAY_MS, WEEK_MS, backup_state, disk_task, is_backup_to, is_prune_running, is_target_in_use, last_backup_ms,
+    plans_for_vm, uses_target,
 };
 use crate::replicas::ReplicaSet;
 use crate::snapshots::seals::SealPurpose;
@@ -65,10 +68,56 @@ fn is_backup(operation: &Operation) -> bool {
     matches!(disk_task(&operation.task), Some(DiskTask::Backup { .. }))
 }
 
+/// Whether a backup of this VM has to read a whole disk, as the first one does.
+fn needs_full_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> bool {
+    let Some(last) = backup_state(view, vm, target).last else {
+        return true;
+    };
+    let disks = VmDisks::for_vm(view, vm).map(|it| it.disks()).unwrap_or_default();
+    disks.iter().any(|disk| !last.volumes.contains_key(disk.name.as_str()))
+}
+
+/// Whether a backup of this VM is running that is not likely to end soon. Nothing is merged until it does.
+pub fn has_slow_backup(view: &ClusterView, vm: VmId) -> bool {
+    snapshots::disk_operations(view, vm).any(|(_, work)| {
+        let DiskTask::Backup { target, .. } = work else {
+            return false;
+        };
+        needs_full_backup(view, vm, target) || backup_state(view, vm, target).failure.is_some()
+    })
+}
+
+/// The running backups that take the slots which the next backup of this VM needs.
+fn slot_holders<'a>(view: &'a ClusterView, host: HostId, vm: VmId, target: &ShortName) -> Vec<&'a Operation> {
+    let is_full = needs_full_backup(view, vm, target);
+    let is_same_kind = |other: VmId| needs_full_backup(view, other, target) == is_full;
+    view.unfinished_operations()
+        .filter(|operation| operation.host() == Some(host) && is_backup_to(operation, target))
+        .filter(|operation| operation.vm().is_some_and(is_same_kind))
+        .collect()
+}
+
+/// Whether this host has failed to reach a target, and still tries that twice a minute. What one host has found holds up no
+/// other: its own mount or route may be the cause.
+fn is_unreachable_from(target: &BackupTarget, host: HostId) -> bool {
+    target.unreachable.as_ref().is_some_and(|outage| {
+        outage.host == host && (outage.error.is(Reason::TargetFails) || outage.error.is(Reason::NoRepository))
+    })
+}
+
 /// Why the next planned backup of a VM has to wait.
 pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_ms: u64) -> Option<String> {
     if snapshots::is_changing_sites(view, vm) {
         return Some("the VM is being moved between clusters".to_owned());
+    }
+    if let Some(host) = view.vms.get(&vm)?.host()
+        && let Some(stored) = view.backup_targets.get(target)
+        && is_unreachable_from(&stored.value, host)
+    {
+        return Some(format!(
+            "host {} cannot reach the target. Check the target and the link to it. Backups resume by themselves",
+            view.host_name(host)
+        ));
     }
     let has_disks = |host| {
         view.vms.get(&vm).is_some_and(|it| it.host() == Some(host))
@@ -85,8 +134,12 @@ pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_
         && view.operations.values().any(|operation| is_recent(&operation.value))
     {
         let host = view.host_name(host);
+        let obstacle = match has_slow_backup(view, vm) {
+            true => ", which it cannot do until the running backup of the VM has ended",
+            false => "",
+        };
         return Some(format!(
-            "it waits until host {host} has merged the disk layers of earlier backups"
+            "it waits until host {host} has merged the disk layers of earlier backups{obstacle}"
         ));
     }
     let is_gap = prune_delay_ms(&view.backup_targets.get(target)?.value, now_ms).is_some_and(|late_ms| {
@@ -102,31 +155,35 @@ pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_
 
 /// Why a backup that is due has not ended, if nothing has failed.
 pub(super) fn delay_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_ms: u64) -> Option<String> {
-    hold_reason(view, vm, target, now_ms).or_else(|| {
-        let host = view.vms.get(&vm)?.host();
-        let operation = view.unfinished_operations().find(|operation| is_backup(operation) && operation.host() == host)?;
-        Some(format!(
-            "the backup of {} is still running. If the link to the target is too slow for what the guests write, choose a \
-             longer interval",
-            operation.task.subject()
-        ))
+    if let Some(why) = hold_reason(view, vm, target, now_ms) {
+        return Some(why);
+    }
+    let holders = slot_holders(view, view.vms.get(&vm)?.host()?, vm, target);
+    let own = holders.iter().find(|operation| operation.vm() == Some(vm));
+    let operation = own.or(holders.first())?;
+    let subject = operation.task.subject();
+    Some(if operation.progress.done_bytes == 0 {
+        format!("the backup of {subject} is not uploading. If that lasts, check the target and the link to it")
+    } else if needs_full_backup(view, vm, target) {
+        format!("a full backup of {subject} is still running. Later ones upload only the changes")
+    } else {
+        format!(
+            "the backup of {subject} is still running. If the link to the target is too slow for what the guests \
+             write, choose a longer interval"
+        )
     })
 }
 
-/// The next scheduled operation for this host: maintenance, then the VM with the oldest backup, and then a restore test.
-/// `utc_offset_s` gives the current offset of a time zone.
+/// The next scheduled operation for this host: maintenance, then the VM with the oldest attempt at a backup, and then a
+/// restore test. `utc_offset_s` gives the current offset of a time zone.
 pub fn next_due_task(
     view: &ClusterView,
     host: HostId,
     now_ms: u64,
     utc_offset_s: impl Fn(&str) -> i32,
 ) -> Option<Task> {
-    let open = || view.unfinished_operations();
-    let running = open()
-        .filter(|operation| operation.host() == Some(host) && is_backup(operation))
-        .count();
     // A test needs the memory of another VM, which a failover or a reboot of hosts may need more.
-    let may_test = !open().any(|operation| {
+    let may_test = !view.unfinished_operations().any(|operation| {
         matches!(disk_task(&operation.task), Some(DiskTask::Test { .. }))
             || operation.workflow().is_some_and(|it| it.kind.affects_hosts())
     });
@@ -140,16 +197,18 @@ pub fn next_due_task(
             let state = backup_state(view, vm, &plan.target);
             let target = plan.target.clone();
             let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
-            let (work, order) =
-                if running < plan.parallel.get() as usize && is_backup_due(name, since_ms, &state, now_ms) {
-                    let last_ms = last_backup_ms(name, &state, now_ms).unwrap_or(0);
-                    let plan = Some(name.clone());
-                    (DiskTask::Backup { target, plan }, last_ms)
-                } else if may_test && is_restore_test_due(plan, &state, now_ms) {
-                    (DiskTask::Test { target }, u64::MAX)
-                } else {
-                    continue;
-                };
+            let has_slot = || slot_holders(view, host, vm, &plan.target).len() < plan.parallel.get() as usize;
+            let (work, order) = if is_backup_due(name, since_ms, &state, now_ms) && has_slot() {
+                // A VM whose backups fail must not be the first one each time.
+                let failed_ms = state.failure.as_ref().map(|failure| failure.at_ms.min(now_ms));
+                let tried_ms = last_backup_ms(name, &state, now_ms).max(failed_ms);
+                let plan = Some(name.clone());
+                (DiskTask::Backup { target, plan }, tried_ms.unwrap_or(0))
+            } else if may_test && is_restore_test_due(plan, &state, now_ms) {
+                (DiskTask::Test { target }, u64::MAX)
+            } else {
+                continue;
+            };
             if hold_reason(view, vm, &plan.target, now_ms).is_none() && disks.admit_operation(&work).is_ok() {
                 let name = record.spec().name.clone();
                 due.push((order, Task::Disks { vm, name, work }));
@@ -170,10 +229,11 @@ fn prune_delay_ms(target: &BackupTarget, now_ms: u64) -> Option<u64> {
 
 /// The first online host prunes each target once a day, and checks it once a week. Backups go on during a check.
 pub(super) fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
-    let mut targets = view
-        .backup_targets
-        .iter()
-        .filter(|_| snapshots::is_first_online_host(view, host));
+    if !snapshots::is_first_online_host(view, host) {
+        return None;
+    }
+    let targets = view.backup_targets.iter();
+    let mut targets = targets.filter(|(_, stored)| !is_unreachable_from(&stored.value, host));
     targets.find_map(|(name, stored)| {
         let is_maintenance =
             |operation: &Operation| matches!(&operation.task, Task::Repository { target, .. } if target == name);

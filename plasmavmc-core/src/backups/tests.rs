@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use plasmavmc_types::{BackupTarget, BootTestedBackup, OperationState, Repository, Retention};
+use plasmavmc_types::{BackupTarget, BootTestedBackup, OperationState, Repository, Retention, TargetOutage};
 
 use super::schedule::*;
 use super::*;
@@ -392,4 +392,116 @@ fn only_backups_in_an_off_site_target_count_against_a_fire() {
     });
     let found = coverage(&cluster.view, |_| true);
     assert_eq!((found.backed_up, found.off_site, found.oldest_off_site_ms), (2, 1, 7));
+}
+
+/// Both VMs have a plan for `nas` and one for `far`. Their backups are from yesterday, and have their disks.
+fn with_two_targets() -> Cluster {
+    let mut cluster = planned();
+    let far = BackupPlan {
+        target: name("far"),
+        ..plan()
+    };
+    cluster.view.put(Entry::BackupTarget(name("far"), target()), 1);
+    cluster.view.put(Entry::BackupPlan(name("distant"), far), 1);
+    for vm in [1, 2] {
+        for (target, plan, at_ms) in [("nas", "nightly", TODAY_MS), ("far", "distant", TODAY_MS - HOUR_MS)] {
+            let mut state = backed_up(at_ms);
+            state.planned_at_ms = [(name(plan), at_ms)].into();
+            state.last.as_mut().unwrap().volumes = [("root".to_owned(), disk("root").own_volume().unwrap())].into();
+            change(&mut cluster, vm, |points| {
+                drop(points.backups.insert(name(target), state))
+            });
+        }
+    }
+    cluster
+}
+
+/// The backups that host 1 begins, in their order, if none of them ends.
+fn begun_backups(cluster: &mut Cluster, now_ms: u64) -> Vec<String> {
+    let mut begun = Vec::new();
+    for number in 100..110 {
+        let Some(task) = next_due_task(&cluster.view, host_id(1), now_ms, |_| 0) else {
+            break;
+        };
+        if let Some(DiskTask::Backup { target, .. }) = disk_task(&task) {
+            begun.push(format!("{} to {target}", task.subject()));
+        }
+        *cluster = cluster.clone().with_pull(number, 1, |operation| operation.task = task);
+    }
+    begun
+}
+
+#[test]
+fn a_backup_that_hangs_delays_no_other_target_even_of_its_own_vm() {
+    let begun = begun_backups(&mut with_two_targets(), TODAY_MS + 3 * HOUR_MS);
+    assert_eq!(begun, ["VM vm1 to far", "VM vm1 to nas"]);
+}
+
+#[test]
+fn a_first_backup_leaves_a_slot_for_the_later_ones_of_other_vms() {
+    let mut cluster = with_disk(with_disk(with_two_targets(), 3, 1), 4, 1);
+    let begun = begun_backups(&mut cluster, TODAY_MS + 3 * HOUR_MS);
+    assert_eq!(
+        begun,
+        ["VM vm3 to far", "VM vm3 to nas", "VM vm1 to far", "VM vm1 to nas"]
+    );
+}
+
+#[test]
+fn a_vm_whose_backup_has_failed_lets_the_others_go_first() {
+    let mut cluster = with_two_targets();
+    change(&mut cluster, 1, |points| {
+        points.backups.get_mut(&name("nas")).unwrap().failure = failed(TODAY_MS + HOUR_MS)
+    });
+    let begun = begun_backups(&mut cluster, TODAY_MS + 3 * HOUR_MS);
+    assert_eq!(begun, ["VM vm1 to far", "VM vm2 to nas"]);
+}
+
+fn with_outage(host: u32, reason: Reason) -> Cluster {
+    let mut cluster = with_two_targets();
+    cluster
+        .view
+        .backup_targets
+        .get_mut(&name("far"))
+        .unwrap()
+        .value
+        .unreachable = Some(TargetOutage {
+        host: host_id(host),
+        error: reason.error("no answer"),
+    });
+    cluster
+}
+
+#[test]
+fn a_host_begins_no_backup_to_a_target_that_it_cannot_reach() {
+    let begun = |host, reason| begun_backups(&mut with_outage(host, reason), TODAY_MS + 3 * HOUR_MS);
+    assert_eq!(begun(1, Reason::TargetFails), ["VM vm1 to nas"]);
+    assert_eq!(begun(2, Reason::TargetFails).len(), 2);
+    assert_eq!(begun(1, Reason::FeatureLevel).len(), 2);
+}
+
+#[test]
+fn only_a_slow_upload_of_changes_gets_the_advice_to_choose_a_longer_interval() {
+    let now_ms = TODAY_MS + 3 * HOUR_MS;
+    let advice = |mut cluster: Cluster, vm, done_bytes| {
+        begun_backups(&mut cluster, now_ms);
+        for operation in cluster.view.operations.values_mut() {
+            operation.value.progress.done_bytes = done_bytes;
+        }
+        delay_reason(&cluster.view, vm_id(vm), &name("far"), now_ms).unwrap()
+    };
+    for (found, expected) in [
+        (advice(with_two_targets(), 2, 1), "choose a longer interval"),
+        (advice(with_two_targets(), 2, 0), "VM vm1 is not uploading"),
+        (
+            advice(with_disk(with_two_targets(), 3, 1), 3, 1),
+            "a full backup of VM vm3",
+        ),
+        (
+            advice(with_outage(1, Reason::TargetFails), 2, 1),
+            "host h1 cannot reach the target",
+        ),
+    ] {
+        assert!(found.contains(expected), "{found}");
+    }
 }

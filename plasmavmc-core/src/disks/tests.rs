@@ -733,6 +733,11 @@ fn layers_that_pile_up_under_a_backup_plan_are_reported_until_they_are_merged() 
         .put(Entry::BackupPlan(name("often"), crate::backups::tests::plan()), 1);
     assert_eq!(reports(&cluster, 5), []);
     assert_eq!(reports(&cluster, 6), [Action::ReportBacklog(true)]);
+    // A first backup to one target may take days, and those to the others go on as long as they can.
+    let first_backup = crate::backups::tests::backup_task();
+    let seeding = with_work(cluster.clone(), OperationState::Running, first_backup);
+    assert_eq!(reports(&seeding, 31), []);
+    assert_eq!(reports(&seeding, 32), [Action::ReportBacklog(true)]);
     change(&mut cluster, 1, |points| points.merge_backlogs = [host_id(1)].into());
     assert_eq!(reports(&cluster, 2), []);
     assert_eq!(reports(&cluster, 1), [Action::ReportBacklog(false)]);

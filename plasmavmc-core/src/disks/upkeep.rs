@@ -92,8 +92,9 @@ fn has_backlog(input: &OwnerInput<'_>, files: &[DiskFiles]) -> bool {
     let has_failed = snapshots::restore_points(input.view, input.vm)
         .merge_problems
         .contains_key(&input.host);
+    let has_slow_backup = crate::backups::schedule::has_slow_backup(input.view, input.vm);
     // While no merge can run, a gap only keeps the chain from reaching its limit.
-    let limit = if input.is_sending || has_failed || waits_for_scrub(input) {
+    let limit = if input.is_sending || has_slow_backup || has_failed || waits_for_scrub(input) {
         seals::LONG_CHAIN_LAYERS
     } else if has_reported_backlog(input) {
         0
