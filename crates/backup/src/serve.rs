@@ -183,8 +183,10 @@ fn expired_backups_of(
 
 /// Returns the backups that are not to be kept.
 fn apply_retention(mut snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
-    // It must not take the place of a real one.
-    snapshots.retain(|it| !parse_backup(it).is_some_and(|it| it.is_from_the_future(owners::now_ms())));
+    // One that is dated in the future must not take the place of a real one, not even by a minute: the clock may have been
+    // set back, and the backup that was just made would expire.
+    let now_ms = owners::now_ms();
+    snapshots.retain(|it| !parse_backup(it).is_some_and(|it| it.created_at_ms > now_ms));
     let count = |count: u32| Some(i32::try_from(count).unwrap_or(i32::MAX));
     let mut options = KeepOptions::default();
     // Whatever is asked, the newest one stays.

@@ -38,6 +38,8 @@ pub const WEEKS_PER_FULL_CHECK: u32 = 13;
 
 /// A backup may be this much older than the interval of its plan, or twice as old if the interval is shorter.
 const OVERDUE_GRACE_MS: u64 = 6 * 3_600_000;
+/// The clocks of the hosts may differ by this much.
+const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// Enabling deletion protection on a temporary VM, or removing its label, makes it an ordinary VM.
 fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
@@ -179,11 +181,15 @@ pub fn rename_vm_in_plans(
     write
 }
 
-/// When a plan has made its last backup of a VM. A time in the future comes from a clock that was wrong, and must not stop
-/// backups until then.
+/// The time of a plan's last backup of a VM, by the clock of the host that made it.
+fn planned_at_ms(plan: &ShortName, state: &BackupState) -> Option<u64> {
+    state.last.as_ref()?;
+    state.planned_at_ms.get(plan).copied()
+}
+
+/// The same, unless it is in the future. Such a time comes from a clock that was wrong, and must not stop backups until then.
 fn last_backup_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
-    let last_ms = state.planned_at_ms.get(plan).copied();
-    last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + OVERDUE_GRACE_MS)
+    planned_at_ms(plan, state).filter(|last_ms| *last_ms < now_ms + CLOCK_TOLERANCE_MS)
 }
 
 pub fn backup_state(view: &ClusterView, vm: VmId, target: &ShortName) -> BackupState {
@@ -433,11 +439,16 @@ fn overdue_message(
     now_ms: u64,
 ) -> Option<String> {
     let interval_ms = plan.every_s.get().saturating_mul(1000);
-    let is_late =
-        |since_ms: u64| now_ms.saturating_sub(since_ms) > interval_ms.saturating_add(interval_ms.min(OVERDUE_GRACE_MS));
-    if let Some(last_ms) = last_backup_ms(name, state, now_ms) {
-        let age = format_minutes(now_ms.saturating_sub(last_ms));
-        return is_late(last_ms).then(|| format!("The last backup of plan {name} was {age} ago"));
+    let limit_ms = interval_ms.saturating_add(interval_ms.min(OVERDUE_GRACE_MS));
+    let is_late = |since_ms: u64| now_ms.saturating_sub(since_ms) > limit_ms;
+    if let Some(last_ms) = planned_at_ms(name, state) {
+        let distance = format_minutes(now_ms.abs_diff(last_ms));
+        if last_ms.saturating_sub(now_ms) > limit_ms {
+            return Some(format!(
+                "The last backup of plan {name} is dated {distance} in the future, so a clock is or was wrong"
+            ));
+        }
+        return is_late(last_ms).then(|| format!("The last backup of plan {name} was {distance} ago"));
     }
     // A VM gets its disks at its first start. An old VM may have come into the plan just now.
     let has_data = view.vms.get(&record.id()).is_some_and(|vm| vm.has_volumes());

@@ -505,3 +505,19 @@ fn only_a_slow_upload_of_changes_gets_the_advice_to_choose_a_longer_interval() {
         assert!(found.contains(expected), "{found}");
     }
 }
+
+#[test]
+fn a_clock_that_has_gone_back_neither_stops_backups_nor_hides_that_they_are_missing() {
+    let mut cluster = with_backups_at(TODAY_MS + 3 * HOUR_MS);
+    let often = BackupPlan {
+        every_s: NonZeroU64::new(300).unwrap(),
+        ..plan()
+    };
+    cluster.view.put(Entry::BackupPlan(name("nightly"), often), 2);
+    let is_overdue = |now_ms| !overdue_vms(&cluster.view, now_ms).is_empty();
+    let begun = |now_ms| begun_backups(&mut cluster.clone(), now_ms).len();
+    let set_back_ms = TODAY_MS + HOUR_MS;
+    assert_eq!((begun(set_back_ms), is_overdue(set_back_ms)), (1, true));
+    let slightly_behind_ms = TODAY_MS + 3 * HOUR_MS - 2000;
+    assert_eq!((begun(slightly_behind_ms), is_overdue(slightly_behind_ms)), (0, false));
+}
