@@ -78,6 +78,9 @@ pub struct BackupTarget {
     pub watch: Option<TargetWatch>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rehearsal: Option<RehearsalResult>,
+    /// A cancelled rehearsal has no result, but must not begin again at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rehearsal_cancelled_at_ms: Option<u64>,
 }
 
 /// Why the last pruning or check of a target has failed.

@@ -285,6 +285,12 @@ pub struct BackupState {
     pub booted: Option<BootTestedBackup>,
     /// Set if a test has failed since the last successful one.
     pub test_failure: Option<BackupFailure>,
+    /// When a backup was last cancelled. That is no failure, but a plan must not begin it again at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cancelled_at_ms: Option<u64>,
+    /// The same for a restore test.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test_cancelled_at_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

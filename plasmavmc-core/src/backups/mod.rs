@@ -553,6 +553,19 @@ pub fn edit_target(
     write.put_if_revision(stored.revision, Entry::BackupTarget(name.clone(), target))
 }
 
+/// A cancelled operation has shown nothing, so it neither causes a problem nor clears one. Prunings and checks need no
+/// record, because their next time counts from their beginning.
+pub fn record_cancellation(view: &ClusterView, task: &Task, now_ms: u64) -> Transaction {
+    let Task::Disks { vm, work, .. } = task else {
+        return Transaction::new();
+    };
+    match work {
+        DiskTask::Backup { target, .. } => edit_backup_state(view, *vm, target, |it| it.cancelled_at_ms = Some(now_ms)),
+        DiskTask::Test { target } => edit_backup_state(view, *vm, target, |it| it.test_cancelled_at_ms = Some(now_ms)),
+        _ => Transaction::new(),
+    }
+}
+
 /// Returns the transaction that records an operation's failure.
 pub fn record_failure(view: &ClusterView, task: &Task, error: &OperationError, now_ms: u64) -> Transaction {
     let text = error.message.as_str();

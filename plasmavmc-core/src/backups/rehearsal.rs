@@ -6,9 +6,9 @@
 //! Must never: connect a copy to anything but other copies; write to the repository.
 
 use plasmavmc_types::{
-    HostId, LabelKey, LabelValue, NicNetwork, OperationError, OperationId, OperationState, PrivateNetwork,
-    RehearsalResult, ShortName, SiteAction, StandIn, ValidationError, VmId, VmName, VmRecord, VmSpec, VmSpecFields,
-    WorkAction, Workflow,
+    BackupTarget, HostId, LabelKey, LabelValue, NicNetwork, OperationError, OperationId, OperationState,
+    PrivateNetwork, Reason, RehearsalResult, ShortName, SiteAction, StandIn, ValidationError, VmId, VmName, VmRecord,
+    VmSpec, VmSpecFields, WorkAction, Workflow,
 };
 
 use super::edit_target;
@@ -135,6 +135,13 @@ pub fn record_end(
     else {
         return None;
     };
+    if outcome
+        .as_ref()
+        .is_err_and(|error| error.is(Reason::OperationCancelled))
+    {
+        let postpone = |it: &mut BackupTarget| it.rehearsal_cancelled_at_ms = Some(now_ms);
+        return Some(edit_target(view, target, Transaction::new(), postpone));
+    }
     let failure = outcome.as_ref().err().map(|error| error.message.clone());
     Some(record_result(view, target, failure, now_ms))
 }

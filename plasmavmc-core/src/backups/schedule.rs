@@ -8,8 +8,7 @@
 //! Must never: let backups wait without a limit; let one target take the slots of another.
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, DiskTask, HostId, Operation, Reason, RepositoryTask,
-    ShortName, Task, VmId,
+    BackupPlan, BackupState, BackupTarget, DiskTask, HostId, Operation, Reason, RepositoryTask, ShortName, Task, VmId,
 };
 
 use super::{
@@ -21,7 +20,7 @@ use crate::snapshots::seals::SealPurpose;
 use crate::snapshots::{self, VmDisks};
 use crate::view::ClusterView;
 
-/// A backup that has failed is tried again after this time, unless the next one is due earlier.
+/// A backup that has failed or was cancelled is tried again after this time, unless the next one is due earlier.
 const RETRY_DELAY_MS: u64 = 10 * 60_000;
 /// How long after a backup the next one waits for merges.
 const MERGE_GAP_MS: u64 = 3_600_000;
@@ -40,8 +39,9 @@ pub(super) fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) ->
 
 pub(super) fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
     let is_done = last_backup_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
-    let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_DELAY_MS;
-    !is_done && !state.failure.as_ref().is_some_and(waits)
+    let is_recent = |at_ms: u64| at_ms >= since_ms && now_ms.abs_diff(at_ms) < RETRY_DELAY_MS;
+    let failed_at_ms = state.failure.as_ref().map(|failure| failure.at_ms);
+    !is_done && !failed_at_ms.is_some_and(is_recent) && !state.cancelled_at_ms.is_some_and(is_recent)
 }
 
 pub(super) fn is_restore_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
@@ -50,8 +50,15 @@ pub(super) fn is_restore_test_due(plan: &BackupPlan, state: &BackupState, now_ms
     };
     let interval_ms = every_s.get().saturating_mul(1000);
     let has_passed = |at_ms: u64, wait_ms: u64| now_ms.abs_diff(at_ms) >= wait_ms;
+    let retry_ms = interval_ms.min(DAY_MS);
+    if state
+        .test_cancelled_at_ms
+        .is_some_and(|at_ms| !has_passed(at_ms, retry_ms))
+    {
+        return false;
+    }
     match (&state.test_failure, &state.booted) {
-        (Some(failure), _) => has_passed(failure.at_ms, interval_ms.min(DAY_MS)),
+        (Some(failure), _) => has_passed(failure.at_ms, retry_ms),
         (None, Some(booted)) => booted.id != last.id && has_passed(booted.tested_at_ms, interval_ms),
         (None, None) => true,
     }

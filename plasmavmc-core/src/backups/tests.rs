@@ -1,10 +1,15 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use plasmavmc_types::{BackupTarget, BootTestedBackup, OperationState, Repository, Retention, TargetOutage};
+use plasmavmc_types::{
+    BackupTarget, BootTestedBackup, OperationState, Repository, Retention, SiteAction, TargetOutage, TargetWatch,
+    WorkflowKind,
+};
 
 use super::schedule::*;
 use super::*;
+use crate::operations::workflow::WorkflowBuilder;
+use crate::operations::{cancelled_error, finish_operation};
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
 use crate::snapshots::tests::{change, disk, name, with_disk, with_work};
 use crate::stored::Entry;
@@ -520,4 +525,59 @@ fn a_clock_that_has_gone_back_neither_stops_backups_nor_hides_that_they_are_miss
     assert_eq!((begun(set_back_ms), is_overdue(set_back_ms)), (1, true));
     let slightly_behind_ms = TODAY_MS + 3 * HOUR_MS - 2000;
     assert_eq!((begun(slightly_behind_ms), is_overdue(slightly_behind_ms)), (0, false));
+}
+
+fn after_cancelling(cluster: Cluster, task: Task, now_ms: u64) -> Cluster {
+    let mut cluster = cluster.with_pull(9, 1, |operation| operation.task = task);
+    let stored = &cluster.view.operations[&operation_id(9)];
+    let write = finish_operation(&cluster.view, stored, &Err(cancelled_error()), now_ms);
+    assert!(write.apply_to(&mut cluster.view, 900));
+    cluster
+}
+
+#[test]
+fn what_is_cancelled_causes_no_problem_and_does_not_begin_again_at_once() {
+    let now_ms = TODAY_MS + 3 * HOUR_MS;
+    let mut before = with_backups_at(TODAY_MS);
+    before.view.backup_targets.get_mut(&name("nas")).unwrap().value.watch = Some(TargetWatch {
+        max_age_s: NonZeroU64::MAX,
+        rehearse_every_s: Some(NonZeroU64::MAX),
+        overdue: None,
+    });
+    let check = |task: Task, wait_ms: u64, is_due: &dyn Fn(&ClusterView, u64) -> bool| {
+        let after = after_cancelling(before.clone(), task.clone(), now_ms);
+        assert_eq!(told(&after, now_ms), told(&before, now_ms), "{task:?}");
+        let found = [now_ms + wait_ms - 1, now_ms + wait_ms].map(|at_ms| is_due(&after.view, at_ms));
+        assert_eq!(found, [false, true], "{task:?}");
+    };
+    let on_disks = |work| Task::Disks {
+        vm: vm_id(1),
+        name: "vm1".parse().unwrap(),
+        work,
+    };
+    let state = |view: &ClusterView| backup_state(view, vm_id(1), &name("nas"));
+    check(on_disks(backup_task()), 600_000, &|view, at_ms| {
+        is_backup_due(&name("nightly"), due_since_ms(&plan(), at_ms, 0), &state(view), at_ms)
+    });
+    check(
+        on_disks(DiskTask::Test { target: name("nas") }),
+        DAY_MS,
+        &|view, at_ms| is_restore_test_due(&plan(), &state(view), at_ms),
+    );
+    let mut new_id = || operation_id(50);
+    let mut items = WorkflowBuilder::new(&mut new_id);
+    let end = SiteAction::EndRehearsal {
+        rehearsal: operation_id(9),
+        is_complete: true,
+    };
+    items.add_next_stage("the copies", WorkAction::Site(name("nas"), end));
+    let rehearsal = Task::Workflow(items.build(WorkflowKind::Rehearsal, "all VMs", 1));
+    check(rehearsal, DAY_MS, &|view, at_ms| {
+        watch::is_rehearsal_due(view, &name("nas"), at_ms)
+    });
+    for work in [RepositoryTask::Prune, RepositoryTask::WeeklyCheck] {
+        let target = name("nas");
+        let after = after_cancelling(before.clone(), Task::Repository { target, work }, now_ms);
+        assert_eq!(told(&after, now_ms), told(&before, now_ms), "{work:?}");
+    }
 }

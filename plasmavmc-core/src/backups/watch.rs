@@ -89,7 +89,7 @@ pub fn overdue_text(watch: &TargetWatch, ages: &[(u64, &VmRecord)]) -> Option<St
     ))
 }
 
-/// A rehearsal that has failed is repeated after a day.
+/// A rehearsal that has failed or was cancelled is repeated after a day.
 pub fn is_rehearsal_due(view: &ClusterView, name: &ShortName, now_ms: u64) -> bool {
     let Some(target) = view.backup_targets.get(name).map(|it| &it.value) else {
         return false;
@@ -97,6 +97,13 @@ pub fn is_rehearsal_due(view: &ClusterView, name: &ShortName, now_ms: u64) -> bo
     let Some(every_s) = target.watch.as_ref().and_then(|it| it.rehearse_every_s) else {
         return false;
     };
+    let retry_ms = every_s.get().saturating_mul(1000).min(DAY_MS);
+    if target
+        .rehearsal_cancelled_at_ms
+        .is_some_and(|at_ms| now_ms.abs_diff(at_ms) < retry_ms)
+    {
+        return false;
+    }
     let mut open = view.unfinished_operations().filter_map(|it| it.workflow());
     !open.any(|it| it.kind.is_between_sites() || it.kind.affects_hosts())
         && target.rehearsal.as_ref().is_none_or(|last| {

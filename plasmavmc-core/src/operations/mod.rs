@@ -246,6 +246,7 @@ pub fn finish_operation(
             },
             _,
         ) => snapshots::disk_move::end_operation(view, *vm, operation.id).unwrap_or_default(),
+        (task, Err(error)) if error.is(Reason::OperationCancelled) => backups::record_cancellation(view, task, now_ms),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
         (task, Err(error)) if !error.is(Reason::HostLost) => backups::record_failure(view, task, error, now_ms),
         _ => Transaction::new(),

@@ -22,7 +22,7 @@ use plasmavmc_disks::layers::DisksError;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
     BackupManifest, BackupState, BootTestedBackup, Disk, DiskTask, FirmwarePart, LiveRestore, OperationError,
-    OperationKind, ShortName, VmId, VmName, VmRecord, VmSpec,
+    OperationKind, Reason, ShortName, VmId, VmName, VmRecord, VmSpec,
 };
 
 use super::replace::replace_disks;
@@ -199,7 +199,12 @@ pub async fn test_backup(operation: &DiskOperation, vm: VmId, target: &ShortName
     create_vm_from_backup(operation, (source, &saved), (copy, &name), &work).await?;
     operation.report_step(format!("booting the backup as VM {name} without a network"), 0);
     let has_seen_agent = boot_test::has_seen_agent(&saved);
-    let evidence = await_boot(backend, copy, has_seen_agent).await?;
+    let evidence = await_boot(backend, copy, has_seen_agent).await;
+    // Whoever deletes the VM ends the test, which says nothing about the backup.
+    if evidence.is_err() && operation.with_view(|view| view.vm_record(copy).is_none_or(VmRecord::is_deleted)) {
+        return Err(Reason::OperationCancelled.error("the temporary VM was deleted"));
+    }
+    let evidence = evidence?;
     let booted = BootTestedBackup {
         id: last.id.clone(),
         created_at_ms: last.created_at_ms,

@@ -43,6 +43,8 @@ pub fn restore_points() -> RestorePoints {
             has_only_started: false,
         }),
         test_failure: None,
+        cancelled_at_ms: None,
+        test_cancelled_at_ms: None,
         is_owned: false,
         planned_at_ms: [].into(),
     };
