@@ -102,4 +102,4 @@ pub use storage::{is_plain_name, parse_nfs_export};
 pub use timings::{Timings, TimingsFields};
 pub use versions::{FeatureLevel, Software};
 pub use vlan::VlanId;
-pub use vms::{DesiredPower, Placement, VmRecord, VmRecordFields};
+pub use vms::{DesiredPower, Placement, Temporary, VmRecord, VmRecordFields};

@@ -43,9 +43,42 @@ pub struct VmRecordFields {
     /// Raw volumes that the VM could write in earlier generations: see [`VmRecord::raw_volumes`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_raw_volumes: BTreeSet<Volume>,
-    /// The cluster has made the VM to test or open a backup.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub temporary: bool,
+    /// Allows the cluster to delete the VM. It is set only with the creation, and [`VmRecord::with_spec`] clears it for good.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub temporary: Option<Temporary>,
+}
+
+/// Why the cluster has created a VM for itself, and so when it deletes that VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Temporary {
+    /// Until its restore test or rehearsal has ended.
+    RestoreTest,
+    /// Until its drill has ended.
+    Drill,
+    /// People copy files from it.
+    OpenedBackup { expires_at_ms: u64 },
+}
+
+impl Temporary {
+    /// The value of this label and of the next one is the id of the VM.
+    pub const RESTORE_TEST_LABEL: &'static str = "backup-test";
+    pub const OPENED_BACKUP_LABEL: &'static str = "backup-open";
+    pub const DRILL_LABEL: &'static str = "plasmavmc-drill";
+
+    /// The label by which users recognize such a VM.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::RestoreTest => Self::RESTORE_TEST_LABEL,
+            Self::Drill => Self::DRILL_LABEL,
+            Self::OpenedBackup { .. } => Self::OPENED_BACKUP_LABEL,
+        }
+    }
+
+    /// Whether a user has given the VM this specification to keep it.
+    fn is_ended_by(self, spec: &VmSpec) -> bool {
+        spec.deletion_protection || spec.labels.keys().all(|key| key.as_str() != self.label())
+    }
 }
 
 impl VmRecordFields {
@@ -61,7 +94,7 @@ impl VmRecordFields {
             keeps_disks: false,
             created_at_ms: 0,
             former_raw_volumes: BTreeSet::new(),
-            temporary: false,
+            temporary: None,
         }
     }
 }
@@ -135,7 +168,12 @@ impl VmRecord {
         &raw_volumes_of(self.spec()) | &self.0.former_raw_volumes
     }
 
-    pub fn with_spec(&self, spec: VmSpec) -> Result<Self, ValidationError> {
+    /// A temporary VM that gets deletion protection or loses its label becomes an ordinary one, without that label.
+    pub fn with_spec(&self, mut spec: VmSpec) -> Result<Self, ValidationError> {
+        let mut temporary = self.0.temporary;
+        if let Some(ended) = temporary.take_if(|it| it.is_ended_by(&spec)) {
+            spec = spec.edit(|fields| fields.labels.retain(|key, _| key.as_str() != ended.label()))?;
+        }
         let raw = self.raw_volumes();
         let mut checks = Validator::new("VM change");
         for (index, disk) in spec.disks.iter().enumerate() {
@@ -153,17 +191,21 @@ impl VmRecord {
         let former = &raw - &raw_volumes_of(&spec);
         checks.require_max_entries("removed raw disks", former.len(), MAX_FORMER_RAW_VOLUMES);
         checks.into_result(())?;
-        self.next_generation(|fields| (fields.spec, fields.former_raw_volumes) = (spec, former))
+        self.next_generation(|fields| {
+            fields.spec = spec;
+            fields.former_raw_volumes = former;
+            fields.temporary = temporary;
+        })
     }
 
     /// See [`VmRecordFields::temporary`].
     #[must_use]
-    pub fn into_temporary(mut self) -> Self {
-        self.0.temporary = true;
+    pub fn into_temporary(mut self, temporary: Temporary) -> Self {
+        self.0.temporary = Some(temporary);
         self
     }
 
-    pub fn was_made_temporary(&self) -> bool {
+    pub fn temporary(&self) -> Option<Temporary> {
         self.0.temporary
     }
 

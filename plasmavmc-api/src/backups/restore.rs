@@ -9,7 +9,7 @@ use plasmavmc_core::backups::boot_test::{self, Evidence};
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::backups::targets::find_target;
 use plasmavmc_core::backups::transfer::check_owner;
-use plasmavmc_core::backups::{is_temporary_vm, restored};
+use plasmavmc_core::backups::{is_temporary_vm, restored, temporary};
 use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
@@ -152,14 +152,7 @@ impl<'a> VmRestore<'a> {
         }
         let number = (self.purpose == RestoreMode::Original).then_some(old.number());
         let record = new_vm_record(&view, self.id, adapted.spec, number)?;
-        let is_temporary = matches!(
-            self.purpose,
-            RestoreMode::Test | RestoreMode::Open | RestoreMode::Rehearsal(_)
-        );
-        Ok((
-            if is_temporary { record.into_temporary() } else { record },
-            adapted.notes,
-        ))
+        Ok((temporary::mark(record, self.purpose), adapted.notes))
     }
 
     /// Nobody can edit the rules in a backup, so the error tells whether they are all that is in the way.

@@ -271,7 +271,7 @@ pub fn diskless_record(
     let adapted = restored::adapt_spec(view, (old.spec(), &BTreeSet::new()), (vm, name), mode)?;
     let record = match mode {
         RestoreMode::Original => new_vm_record(view, vm, adapted.spec, Some(old.number()))?,
-        _ => new_vm_record(view, vm, adapted.spec, None)?.into_temporary(),
+        _ => backups::temporary::mark(new_vm_record(view, vm, adapted.spec, None)?, mode),
     };
     Ok((record, adapted.notes))
 }

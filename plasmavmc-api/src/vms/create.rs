@@ -9,8 +9,8 @@ use plasmavmc_proto::convert::spec::{check_size, spec_from_api};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{RequestRecord, Transaction, failpoint};
 use plasmavmc_types::{
-    DesiredPower, OperationId, OperationKind, OperationState, Role, ValidationError, VmId, VmNumber, VmRecord,
-    VmRecordFields,
+    DesiredPower, OperationId, OperationKind, OperationState, Role, Temporary, ValidationError, VmId, VmNumber,
+    VmRecord, VmRecordFields,
 };
 use uuid::Uuid;
 
@@ -70,7 +70,7 @@ pub struct VmCreation<'a> {
     vm: VmId,
     operation: OperationId,
     conflicts: u32,
-    is_temporary: bool,
+    temporary: Option<Temporary>,
     /// Keeps other creations on this server from choosing the same number.
     reserved_number: Option<VmidReservation>,
 }
@@ -83,15 +83,15 @@ impl<'a> VmCreation<'a> {
             vm,
             operation,
             conflicts: 0,
-            is_temporary: false,
+            temporary: None,
             reserved_number: None,
         }
     }
 
     /// See [`VmRecordFields::temporary`].
-    pub fn temporary(self) -> Self {
-        let is_temporary = true;
-        Self { is_temporary, ..self }
+    pub fn for_drill(self) -> Self {
+        let temporary = Some(Temporary::Drill);
+        Self { temporary, ..self }
     }
 
     /// Checks a request, and returns the transaction that creates the VM and its operation.
@@ -139,7 +139,7 @@ impl<'a> VmCreation<'a> {
         let record = VmRecord::from_fields(VmRecordFields {
             power,
             created_at_ms: now_ms,
-            temporary: self.is_temporary,
+            temporary: self.temporary,
             ..VmRecordFields::new(self.vm, number, spec)
         })?;
         Ok(write

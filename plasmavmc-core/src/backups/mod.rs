@@ -8,6 +8,7 @@ pub mod restored;
 pub mod schedule;
 pub mod take_over;
 pub mod targets;
+pub mod temporary;
 pub mod transfer;
 pub mod watch;
 
@@ -15,22 +16,18 @@ use std::cmp::Reverse;
 use std::num::NonZeroU64;
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, Code, Disk, DiskTask, HostId, LastBackup, Operation,
-    OperationError, OperationId, Reason, RepositoryTask, ShortName, Task, VmId, VmName, VmRecord, WorkAction,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, Code, Disk, DiskTask, LastBackup, Operation, OperationError,
+    OperationId, Reason, RepositoryTask, ShortName, Task, VmId, VmName, VmRecord, WorkAction,
 };
 
+pub use self::temporary::{is_drill_vm, is_temporary_vm};
 use crate::problem::{BySubject, Cause, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::snapshots::{self, VmDisks};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
-pub use crate::vms::lifecycle::RESTORE_TEST_LABEL;
 use crate::vms::lifecycle::{Rejection, rejection};
 
-/// The same for a VM from which people copy files. It is deleted after a day.
-pub const OPENED_BACKUP_LABEL: &str = "backup-open";
-/// The label of a VM that belongs to a drill.
-pub const DRILL_LABEL: &str = "plasmavmc-drill";
 const DAY_MS: u64 = 24 * 3_600_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// The number of weeks that the weekly check takes to read all data.
@@ -41,66 +38,9 @@ const OVERDUE_GRACE_MS: u64 = 6 * 3_600_000;
 /// The clocks of the hosts may differ by this much.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
-/// Enabling deletion protection on a temporary VM, or removing its label, makes it an ordinary VM.
-fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
-    let spec = record.spec();
-    record.was_made_temporary() && !spec.deletion_protection && spec.labels.keys().any(|key| key.as_str() == label)
-}
-
-/// Whether a VM exists only to test or open a backup, or for a drill.
-pub fn is_temporary_vm(record: &VmRecord) -> bool {
-    let labels = [RESTORE_TEST_LABEL, OPENED_BACKUP_LABEL, DRILL_LABEL];
-    labels.iter().any(|label| has_temporary_label(record, label))
-}
-
-pub fn is_drill_vm(record: &VmRecord) -> bool {
-    has_temporary_label(record, DRILL_LABEL)
-}
-
-/// The last item of a rehearsal or a drill waits for the removal of its VMs.
-fn is_needed_by_workflow(view: &ClusterView, vm: VmId) -> bool {
-    use plasmavmc_types::{OperationState, WorkflowKind};
-    view.unfinished_operations()
-        .filter_map(|it| it.workflow())
-        .any(|workflow| {
-            matches!(workflow.kind, WorkflowKind::Rehearsal | WorkflowKind::Drill)
-                && workflow
-                    .items
-                    .last()
-                    .is_some_and(|it| it.state == OperationState::Pending)
-                && workflow.items.iter().any(|item| item.action.vm() == Some(vm))
-        })
-}
-
 /// Whether a VM has data of its own.
 pub fn has_data_to_back_up(record: &VmRecord) -> bool {
     !record.is_deleted() && !is_temporary_vm(record) && !record.spec().own_volumes().is_empty()
-}
-
-/// The temporary VMs that this host has to delete.
-pub fn expired_temporary_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
-    let is_here = |record: &&VmRecord| {
-        view.vms.get(&record.id()).is_some_and(|vm| {
-            vm.involves_host(host) || vm.host().is_none() && snapshots::is_first_online_host(view, host)
-        })
-    };
-    let expired = view
-        .vm_records()
-        .filter(|record| is_temporary_vm_expired(view, record, now_ms));
-    expired.filter(is_here).map(VmRecord::id).collect()
-}
-
-fn is_temporary_vm_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
-    let operation = OperationId::from_uuid(record.id().as_uuid());
-    let has_ended = view
-        .operations
-        .get(&operation)
-        .is_none_or(|operation| operation.value.is_finished());
-    let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
-    let is_for_a_test = has_temporary_label(record, RESTORE_TEST_LABEL) || is_drill_vm(record);
-    !record.is_deleted()
-        && (has_ended && is_for_a_test && !is_needed_by_workflow(view, record.id())
-            || is_old && has_temporary_label(record, OPENED_BACKUP_LABEL))
 }
 
 /// Reports expired temporary VMs and replaced disks that were not deleted, whatever the cause.
@@ -112,7 +52,7 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         let replaced = snapshots::restore_points(view, vm)
             .replaced
             .filter(|_| !record.is_deleted());
-        let text = if is_temporary_vm_expired(view, record, earlier_ms)
+        let text = if temporary::is_expired(view, record, earlier_ms)
             && !snapshots::is_changing_sites(view, vm)
             && test.is_none_or(|operation| operation.value.updated_at_ms < earlier_ms)
         {

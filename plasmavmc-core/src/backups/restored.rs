@@ -11,10 +11,10 @@ use plasmavmc_types::{
     AgentPolicy, AttemptId, BackupState, DISKS_BY_ID, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId,
     LabelKey, LabelValue, LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId,
     Placement, PoolName, ReadyCondition, Reason, Replica, ReplicaEpoch, ReplicaRecord, RestartPolicy, RestorePoints,
-    ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    ShortName, Temporary, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    VmStatusFields,
 };
 
-use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
 use crate::devices::disks;
 use crate::networks::addresses::assign_addresses;
 use crate::placement::{ClusterLoad, Scheduler};
@@ -88,11 +88,11 @@ pub fn adapt_spec(
             assign_new_identity(fields, vm);
         }
         match mode {
-            RestoreMode::Test => isolate_temporary_vm(fields, vm, RESTORE_TEST_LABEL),
-            RestoreMode::Open => isolate_temporary_vm(fields, vm, OPENED_BACKUP_LABEL),
+            RestoreMode::Test => isolate_temporary_vm(fields, vm, Temporary::RESTORE_TEST_LABEL),
+            RestoreMode::Open => isolate_temporary_vm(fields, vm, Temporary::OPENED_BACKUP_LABEL),
             RestoreMode::Rehearsal(id) => {
                 let nics = std::mem::take(&mut fields.nics);
-                isolate_temporary_vm(fields, vm, RESTORE_TEST_LABEL);
+                isolate_temporary_vm(fields, vm, Temporary::RESTORE_TEST_LABEL);
                 fields.nics = nics;
                 super::rehearsal::connect(view, id, old, fields, &mut notes);
             }

@@ -17,6 +17,7 @@ pub mod plans;
 pub mod replace;
 pub mod shutdown;
 pub mod sites;
+pub mod temporary;
 pub mod upgrade;
 pub mod workflow;
 

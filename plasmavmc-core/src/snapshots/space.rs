@@ -199,7 +199,7 @@ pub fn check_restore(view: &ClusterView, host: HostId, spec: &VmSpec, data_bytes
     let left_bytes = |vm: &VmView| {
         let (restore, record) = (vm.live_restore()?, &vm.record.as_ref()?.value);
         let is_there = record.spec().own_pools() == pools && (vm.host() == Some(host) || view.is_shared_pool(pool));
-        let is_copied = !record.was_made_temporary() || record.spec().deletion_protection;
+        let is_copied = record.temporary().is_none();
         (is_there && is_copied).then(|| restore.data_bytes.saturating_sub(restore.copied_bytes))
     };
     let other_bytes = view.vms.values().filter_map(left_bytes).fold(0, u64::saturating_add);

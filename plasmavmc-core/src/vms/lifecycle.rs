@@ -23,7 +23,7 @@
 
 use plasmavmc_types::{
     Code, DesiredPower, ObservedState, Operation, OperationError, OperationId, OperationKind, OperationState,
-    PauseCause, QemuRunState, Reason, Task, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
+    PauseCause, QemuRunState, Reason, Task, Temporary, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
 };
 
 use crate::stored::Key;
@@ -333,16 +333,13 @@ pub(crate) fn check_not_deleted(record: &VmRecord, open: &[&Stored<Operation>]) 
     })
 }
 
-/// The label of a VM that exists only to boot a backup. Its value is the VM's id, which is also that of the operation.
-pub const RESTORE_TEST_LABEL: &str = "backup-test";
-
 /// Refuses what needs the whole disks of a VM while they are still read from a backup.
 pub fn check_not_restoring(vm: &VmView) -> Result<(), Rejection> {
     let Some(record) = vm.live_restore().and(vm.record.as_ref()) else {
         return Ok(());
     };
     let spec = record.value.spec();
-    let remedy = match spec.labels.keys().any(|key| key.as_str() == RESTORE_TEST_LABEL) {
+    let remedy = match record.value.temporary() == Some(Temporary::RestoreTest) {
         true => "it belongs to a restore test. Wait for the test to end, or cancel it",
         false => "wait until they are copied. Those of a temporary VM are copied once it has deletion protection",
     };

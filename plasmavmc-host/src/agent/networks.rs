@@ -277,7 +277,7 @@ impl HostNetworks {
         let instance_id = format!("{vm}-1");
         let rehearsed = self
             .cache
-            .read(|view| view.vm_record(vm).filter(|it| it.was_made_temporary()).map(guest_name));
+            .read(|view| view.vm_record(vm).filter(|it| it.temporary().is_some()).map(guest_name));
         let seed = Seed {
             instance_id: &instance_id,
             host_name: rehearsed.as_ref().unwrap_or(&spec.name),

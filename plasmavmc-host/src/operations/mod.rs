@@ -20,6 +20,7 @@ use plasmavmc_core::backups as plans;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::host_lost_error;
 use plasmavmc_core::operations::replace::Replacement;
+use plasmavmc_core::operations::temporary::delete_expired;
 use plasmavmc_core::snapshots::expire_replaced_disks;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::Rejection;
@@ -151,9 +152,12 @@ pub async fn run_scheduler(backend: Backend) {
         {
             tracing::debug!(%error, "removal of a network of a rehearsal postponed");
         }
-        let expired_vms = |view: &ClusterView| plans::expired_temporary_vms(view, backend.host, wall_ms());
+        let expired_vms = |view: &ClusterView| plans::temporary::expired_vms(view, backend.host, wall_ms());
         for vm in backend.cache.read(expired_vms) {
-            if let Err(error) = begin_vm_action(backend, VmAction::forced_delete(vm)).await {
+            let deletion = begin_lifecycle_operation(backend, |view, ages, id, now_ms| {
+                delete_expired(view, ages, vm, id, now_ms)
+            });
+            if let Err(error) = deletion.await {
                 tracing::debug!(%vm, %error, "deletion of a temporary VM postponed");
             }
         }

@@ -437,7 +437,7 @@ pub fn full_vm_record() -> VmRecord {
         keeps_disks: false,
         created_at_ms: 1_700_000_000_000,
         former_raw_volumes: std::collections::BTreeSet::new(),
-        temporary: false,
+        temporary: None,
     })
     .unwrap()
 }

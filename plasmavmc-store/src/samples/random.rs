@@ -255,7 +255,7 @@ prop_compose! {
             deleted,
             keeps_disks: deleted && keeps_disks,
             former_raw_volumes: std::collections::BTreeSet::new(),
-temporary: false,
+            temporary: None,
             created_at_ms,
         })
         .unwrap()

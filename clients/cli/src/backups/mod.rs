@@ -14,7 +14,7 @@ use plasmavmc_proto::api::{
     GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
     RestoreBackupRequest, StartVmRequest, TestBackupRequest, UpdateBackupTargetRequest, VmBackup,
 };
-use plasmavmc_types::Reason;
+use plasmavmc_types::{Reason, Temporary};
 
 use crate::args::{
     BackupCommand, BackupSelector, BootMilestone, PlanArgs, PlanCommand, RepositoryAccessArgs, RestoreArgs, SftpArgs,
@@ -25,9 +25,6 @@ use crate::failure::{ExitKind, Failure, operation_subject};
 use crate::show::{age, backup_states_table, backups_table, now_ms, plans_table, short_id, targets_table};
 use crate::vms::{confirm, fetch_vm, read_text, snapshots, wait_for_milestone};
 use crate::{password, progress};
-
-/// A temporary VM has this label, with its id as the value.
-const OPENED_BACKUP_LABEL: &str = "backup-open";
 
 pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     let (client, screen) = (&context.client, &context.screen);
@@ -228,7 +225,7 @@ async fn open_as_temporary_vm(context: &Context, which: &BackupSelector) -> Resu
         open_already => open_already?,
     };
     let spec = vm.spec.clone().unwrap_or_default();
-    if spec.labels.get(OPENED_BACKUP_LABEL) != Some(&vm.id) {
+    if spec.labels.get(Temporary::OPENED_BACKUP_LABEL) != Some(&vm.id) {
         return Err(Failure::Usage(format!(
             "another VM named {name} already exists: rename it first"
         )));

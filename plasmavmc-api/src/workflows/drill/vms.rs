@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::backups::{DRILL_LABEL, is_prune_running, last_backup};
+use plasmavmc_core::backups::{is_prune_running, last_backup};
 use plasmavmc_core::operations::drill::{self, judge};
 use plasmavmc_core::pools::DEFAULT_POOL;
 use plasmavmc_core::problem::Subject;
@@ -10,7 +10,7 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::KillDrillVmRequest;
 use plasmavmc_store::new_operation_id;
-use plasmavmc_types::{DirectBoot, DiskTask, Finding, HostId, PoolName, Role, ShortName, Verdict, VmId};
+use plasmavmc_types::{DirectBoot, DiskTask, Finding, HostId, PoolName, Role, ShortName, Temporary, Verdict, VmId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::guest::Guest;
@@ -43,7 +43,7 @@ fn creation_request(vm: VmId, host: String, pool: &PoolName, replicas: u32) -> a
     api::CreateVmRequest {
         name: drill::vm_name(vm),
         notes: "A drill uses this VM, and deletes it when it ends.".to_owned(),
-        labels: [(DRILL_LABEL.to_owned(), "true".to_owned())].into(),
+        labels: [(Temporary::DRILL_LABEL.to_owned(), "true".to_owned())].into(),
         vcpus: 1,
         memory_mb: 64,
         direct_boot: Some(api::DirectBoot {
@@ -109,7 +109,7 @@ impl Drill<'_> {
     pub(super) async fn create_vm(&self, vm: VmId, host: HostId, pool: &PoolName) -> Findings {
         let (item, began) = (self.item, Instant::now());
         item.report_progress("starting");
-        let mut creation = VmCreation::new(&item.backend, Role::Admin, vm, item.record.id).temporary();
+        let mut creation = VmCreation::new(&item.backend, Role::Admin, vm, item.record.id).for_drill();
         let created = item.begin_child_operation(item.record.id, |view, _| {
             let request = creation_request(vm, view.host_name(host), pool, drill::replicas(view, pool));
             creation.build_transaction(view, &request)

@@ -167,9 +167,8 @@ fn a_new_vm_requires_the_firmware_state_of_its_backup_before_it_has_run() {
 fn the_vm_of_a_test_goes_with_its_operation_and_an_opened_backup_after_a_day() {
     let is_deleted = |purpose, hours: u64| {
         let mut view = Cluster::with_hosts(1).view;
-        let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), restored(purpose))
-            .unwrap()
-            .into_temporary();
+        let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), restored(purpose)).unwrap();
+        let record = crate::backups::temporary::mark(record, purpose);
         let now_ms = record.created_at_ms() + hours * 3_600_000;
         let write = create_restored_vm(
             &view,
@@ -181,7 +180,7 @@ fn the_vm_of_a_test_goes_with_its_operation_and_an_opened_backup_after_a_day() {
         )
         .unwrap();
         assert!(write.apply_to(&mut view, 900));
-        let is_deleted = crate::backups::expired_temporary_vms(&view, host_id(1), now_ms) == [vm_id(9)];
+        let is_deleted = crate::backups::temporary::expired_vms(&view, host_id(1), now_ms) == [vm_id(9)];
         let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_DELAY_MS).is_empty();
         assert_eq!(is_reported, is_deleted, "if it is still there later");
         is_deleted

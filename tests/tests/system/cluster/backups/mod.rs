@@ -114,7 +114,8 @@ mod slow {
         has old one; has old stays 20; has old goes 40; plasmavmc vm delete old --force
         opened=$(plasmavmc backup open web --backup ${first:0:8}); has $opened one; plasmavmc vm stop $opened --force
         [[ $(plasmavmc backup open web --backup ${first:0:8}) == $opened && $(plasmavmc backup status) != *$opened* ]]
-        plasmavmc vm delete $opened --force
+        plasmavmc vm update $opened --deletion-protection; plasmavmc vm update $opened --no-deletion-protection
+        says $opened plasmavmc backup status; plasmavmc vm delete $opened --force
         put web three 50; plasmavmc vm snapshot create web lost; plasmavmc backup restore web
         has web '' 50; has web '' 40; has web two; has web stays 20; [[ $(plasmavmc vm snapshot list web) != *lost* ]]
         refuses 'add --discard-undo' plasmavmc backup restore web --yes
