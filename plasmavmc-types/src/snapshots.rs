@@ -206,6 +206,9 @@ pub struct ReplacedDisks {
     pub host: Option<HostId>,
     /// The snapshots that they had.
     pub snapshots: Vec<Snapshot>,
+    /// They are another branch of the VM's layers, as after a revert. So the VM's snapshots fit them, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_layers: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live_restore: Option<LiveRestore>,
 }

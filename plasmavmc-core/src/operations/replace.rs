@@ -167,10 +167,11 @@ impl Replacement {
         let Some(DiskTask::Revert { snapshot }) = self.open_task(view) else {
             return Ok((Vec::new(), staged.live.clone()));
         };
-        if let Some(replaced) = snapshots::replaced_disks(view, self.vm, snapshot) {
-            return Ok((replaced.snapshots, replaced.live_restore));
+        match snapshots::replaced_disks(view, self.vm, snapshot) {
+            Some(replaced) if replaced.shares_layers => {}
+            Some(replaced) => return Ok((replaced.snapshots, replaced.live_restore)),
+            None => drop(snapshots::find(view, self.vm, snapshot)?),
         }
-        snapshots::find(view, self.vm, snapshot)?;
         Ok((snapshots::restore_points(view, self.vm).snapshots, None))
     }
 

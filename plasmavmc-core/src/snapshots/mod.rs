@@ -430,8 +430,13 @@ impl<'a> VmDisks<'a> {
                     .get(&points.replaced.as_ref()?.operation)
                     .copied(),
             });
+            let shares_layers = match is_undo {
+                true => points.replaced.as_ref().is_some_and(|undone| undone.shares_layers),
+                false => reverted_to.is_some(),
+            };
             points.replaced = Some(ReplacedDisks {
                 operation,
+                shares_layers,
                 at_ms: now_ms,
                 host: Some(self.host),
                 live_restore: std::mem::replace(&mut points.live_restore, live),

@@ -156,6 +156,7 @@ fn a_second_revert_or_restore_needs_consent_unless_it_goes_back_to_undo() {
             at_ms: 0,
             host: None,
             snapshots: Vec::new(),
+            shares_layers: false,
             live_restore: None,
         });
     });
@@ -238,6 +239,7 @@ pub fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
         at_ms: 1,
         host: None,
         snapshots,
+        shares_layers: false,
     }
 }
 

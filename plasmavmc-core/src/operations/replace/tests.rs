@@ -280,6 +280,20 @@ fn an_undo_brings_back_the_snapshots_of_the_replaced_disks_unless_they_were_dele
 }
 
 #[test]
+fn the_undo_of_a_revert_keeps_the_snapshots_that_were_taken_since() {
+    let mut points = World::after(ALL_STEPS.len()).points();
+    points.snapshots.push(snapshot(8, false));
+    // The second round undoes the undo.
+    for _ in 0..2 {
+        let mut world = World::reverting_to("undo");
+        change(&mut world.cluster, 1, |it| *it = points.clone());
+        assert_eq!(world.finish(), ALL_STEPS.join(" "));
+        points = world.points();
+        assert_eq!(points.snapshots, [snapshot(7, false), snapshot(8, false)]);
+    }
+}
+
+#[test]
 fn a_restore_deletes_the_vm_of_a_host_only_while_that_is_away_and_keeps_even_half_moved_disks() {
     let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| {

@@ -88,6 +88,10 @@ mod slow {
             says 'remains stopped' plasmavmc vm snapshot revert web one; plasmavmc vm start web
             has web one; has web '' 9; has web '' 70; layers data 2
             plasmavmc vm snapshot revert web undo; has web three; has web grown 70; plasmavmc vm snapshot revert web undo; has web one
+            # A snapshot outlives the undo of the revert before it, and the disks of that undo.
+            put web since 5; plasmavmc vm snapshot create web since; plasmavmc vm snapshot revert web undo; has web '' 5
+            plasmavmc vm snapshot delete web undo; soon bash -c "! ls -A $POOL | grep -q replaced"
+            plasmavmc vm snapshot revert web since; has web one; has web since 5; plasmavmc vm snapshot delete web since
             plasmavmc vm snapshot revert web four --discard-undo; has web three; has web grown 70
             refuses 'add --discard-undo' plasmavmc vm snapshot revert web one --yes
             plasmavmc vm snapshot revert web one --discard-undo; has web one
