@@ -85,17 +85,17 @@ impl SnapshotService for Api {
         let idempotency_key =
             IdempotencyKey::new("RevertSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         let snapshot = parse_name("snapshot", &request.snapshot)?;
-        let work = DiskTask::Revert { snapshot };
+        let work = DiskTask::Revert {
+            snapshot,
+            may_discard: request.discard_undo,
+        };
         let listings = list_if_unreported(&*self.member()?, &backend, &request.id, &request.snapshot).await;
-        let consented = |view: &ClusterView| {
+        let checked = |view: &ClusterView| {
             let vm = backend.find_vm(view, &request.id)?;
             snapshots::check_on_vm_host(view, vm, &request.snapshot, &listings)?;
-            if !request.discard_undo {
-                snapshots::check_keeps_undo(view, vm, &work)?;
-            }
             Ok(work.clone())
         };
-        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), consented).await)
+        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), checked).await)
     }
 
     async fn scrub_vm(&self, request: Request<ScrubVmRequest>) -> RpcResult<Operation> {

@@ -253,10 +253,8 @@ pub async fn begin_restore(
                         target,
                         backup,
                         is_live,
+                        may_discard: request.discard_undo,
                     };
-                    if !request.discard_undo {
-                        snapshots::check_keeps_undo(view, old_id, &work)?;
-                    }
                     return Ok((disk_task(view, old_id, work)?, backend.host));
                 }
                 (new_id, old.spec().name.as_str())

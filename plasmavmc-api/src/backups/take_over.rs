@@ -301,6 +301,7 @@ impl TakeOver {
                 backup: vm.backup().filter(|_| !vm.selected.has_arrived),
                 is_live: !self.options.copies_first,
                 starts: vm.starts,
+                may_discard: self.options.discard_undo,
             };
             plan.vms.push(vm.to_api(self.draft_arrival(&mut draft, ages, vm)));
             if !vm.selected.has_arrived {
@@ -347,14 +348,13 @@ impl TakeOver {
             {
                 return refuse(&why);
             }
-            if !self.options.discard_undo {
-                let work = DiskTask::Restore {
-                    target: self.target.clone(),
-                    backup: saved.backup.id.clone(),
-                    is_live: true,
-                };
-                snapshots::check_keeps_undo(draft, id, &work)?;
-            }
+            let work = DiskTask::Restore {
+                target: self.target.clone(),
+                backup: saved.backup.id.clone(),
+                is_live: true,
+                may_discard: self.options.discard_undo,
+            };
+            snapshots::consent::check(draft, id, &work)?;
             notes.push("it keeps its settings here. Its old disks stay for a day, as the snapshot undo".to_owned());
             let points = snapshots::restore_points(draft, id);
             notes.extend(

@@ -177,12 +177,10 @@ impl SiteItem<'_> {
     }
 
     async fn take_over(&self, arrival: &VmArrival) -> Result<String, ApiError> {
-        let VmArrival {
-            vm, is_live, starts, ..
-        } = *arrival;
+        let VmArrival { vm, starts, .. } = *arrival;
         if let Some(backup) = &arrival.backup {
             self.await_other_operations(vm).await?;
-            self.bring_disks(vm, backup, is_live).await?;
+            self.bring_disks(arrival, backup).await?;
         }
         self.item
             .commit(|view, _| {
@@ -215,7 +213,8 @@ impl SiteItem<'_> {
             .map_or_else(|| "done".to_owned(), |backup| format!("from backup {backup:.8}")))
     }
 
-    async fn bring_disks(&self, vm: VmId, id: &str, is_live: bool) -> Result<(), ApiError> {
+    async fn bring_disks(&self, arrival: &VmArrival, id: &str) -> Result<(), ApiError> {
+        let VmArrival { vm, is_live, .. } = *arrival;
         let (target, backup) = (self.target.clone(), id.to_owned());
         if self.view(|view| !view.vms.contains_key(&vm)) {
             let work = DiskTask::Recreate {
@@ -237,6 +236,7 @@ impl SiteItem<'_> {
                     target,
                     backup,
                     is_live,
+                    may_discard: arrival.may_discard,
                 },
             )
             .await?;
@@ -301,6 +301,7 @@ impl SiteItem<'_> {
                             backup: Some(backup),
                             is_live: false,
                             starts: was_running,
+                            may_discard: false,
                         },
                     )
                     .await?;

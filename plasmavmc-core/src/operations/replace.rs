@@ -140,6 +140,9 @@ impl Replacement {
         let disks = VmDisks::for_vm(view, self.vm)?;
         disks.check_not_busy()?;
         let (kept, live) = self.staged_history(view, staged)?;
+        if let Some(work) = self.open_task(view) {
+            snapshots::consent::check(view, self.vm, work)?;
+        }
         let must_stop = disks.should_run() && !self.has_stopped_vm(view);
         // If it has to stop a second time, a user has started it.
         if disks.host != self.host || (must_stop && stop.is_some()) {
@@ -164,7 +167,7 @@ impl Replacement {
         view: &ClusterView,
         staged: &StagedFiles,
     ) -> Result<(Vec<Snapshot>, Option<LiveRestore>), Rejection> {
-        let Some(DiskTask::Revert { snapshot }) = self.open_task(view) else {
+        let Some(DiskTask::Revert { snapshot, .. }) = self.open_task(view) else {
             return Ok((Vec::new(), staged.live.clone()));
         };
         match snapshots::replaced_disks(view, self.vm, snapshot) {

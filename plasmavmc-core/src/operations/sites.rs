@@ -132,6 +132,7 @@ impl Reclaim<'_> {
                 backup: None,
                 is_live: false,
                 starts: should_run(&view.vms[&vm]),
+                may_discard: false,
             });
         }
         let subject = subject(arrivals.iter().map(|it| view.vm_name(it.vm)).collect());

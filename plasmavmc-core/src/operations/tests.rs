@@ -77,6 +77,7 @@ fn a_vm_that_does_not_arrive_from_another_site_keeps_no_other_one_down() {
             backup: None,
             is_live: true,
             starts: true,
+            may_discard: false,
         };
         let arrivals = [2, 4].map(vm_id).map(|vm| (view.vm_name(vm), arrival(vm)));
         sites::add_arrivals(&mut items, &"far".parse().unwrap(), arrivals.into_iter());

@@ -31,6 +31,7 @@ use crate::vms::lifecycle::{
 };
 use crate::vms::visible::is_off;
 
+pub mod consent;
 pub mod discard;
 pub mod disk_move;
 pub mod lineage;
@@ -325,10 +326,10 @@ impl<'a> VmDisks<'a> {
                 let message = format!("VM {name} has reached the limit of {MAX_SNAPSHOTS} snapshots: delete one");
                 Err(rejection(Reason::TooManySnapshots, message))
             }
-            DiskTask::Revert { snapshot } => match replaced_disks(self.view, self.id(), snapshot) {
-                Some(replaced) => self.check_has_replaced(&replaced),
-                None => find(self.view, self.id(), snapshot).map(drop),
-            },
+            DiskTask::Revert { snapshot, .. } => self
+                .check_can_revert(snapshot)
+                .and_then(|()| consent::check(self.view, self.id(), work)),
+            DiskTask::Restore { .. } => consent::check(self.view, self.id(), work),
             _ if work.is_scrub() && !scrub::has_layers(self.view, self.record.value.spec()) => {
                 let message = format!("the disks of VM {name} are in Ceph, which scrubs them itself");
                 Err(rejection(Reason::PoolScrubsItself, message))
@@ -338,6 +339,13 @@ impl<'a> VmDisks<'a> {
                 Err(rejection(Reason::ScrubIncomplete, message))
             }
             _ => Ok(()),
+        }
+    }
+
+    fn check_can_revert(&self, snapshot: &ShortName) -> Result<(), Rejection> {
+        match replaced_disks(self.view, self.id(), snapshot) {
+            Some(replaced) => self.check_has_replaced(&replaced),
+            None => find(self.view, self.id(), snapshot).map(drop),
         }
     }
 
@@ -396,7 +404,7 @@ impl<'a> VmDisks<'a> {
         now_ms: u64,
     ) -> Option<Transaction> {
         let reverted_to = disk_operations(self.view, self.id()).find_map(|(it, work)| match work {
-            DiskTask::Revert { snapshot } if it.id == operation => Some(snapshot),
+            DiskTask::Revert { snapshot, .. } if it.id == operation => Some(snapshot),
             _ => None,
         });
         let is_restore = disk_operations(self.view, self.id())
@@ -613,26 +621,6 @@ pub fn replaced_disks(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<
     restore_points(view, vm)
         .replaced
         .filter(|_| name.as_str() == ReplacedDisks::SNAPSHOT_NAME)
-}
-
-/// Refuses a revert or a restore that would delete the disks which an earlier one has replaced. They may be the only
-/// ones with the VM's real data, for example when a script runs twice.
-pub fn check_keeps_undo(view: &ClusterView, vm: VmId, work: &DiskTask) -> Result<(), Rejection> {
-    let (points, undo) = (restore_points(view, vm), ReplacedDisks::SNAPSHOT_NAME);
-    let replaces_undo = match work {
-        DiskTask::Revert { snapshot } => find(view, vm, snapshot).is_ok(),
-        DiskTask::Restore { .. } => points.live_restore.is_none(),
-        _ => false,
-    };
-    if !replaces_undo || points.replaced.is_none() {
-        return Ok(());
-    }
-    let name = view.vm_name(vm);
-    let message = format!(
-        "this would permanently delete snapshot {undo}: the disks that VM {name} had before its last revert or \
-         restore. Confirm that, or delete the snapshot first"
-    );
-    Err(rejection(Reason::UndoExists, message).with_detail("vm", name))
 }
 
 /// Releases the expired replaced disks of one VM on this host.

@@ -134,36 +134,6 @@ fn staged_files_are_needed_while_their_operation_is_open_or_has_committed_them()
 }
 
 #[test]
-fn a_second_revert_or_restore_needs_consent_unless_it_goes_back_to_undo() {
-    let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
-    change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
-    let revert = |text| DiskTask::Revert { snapshot: name(text) };
-    let restore = DiskTask::Restore {
-        target: name("nas"),
-        backup: String::new(),
-        is_live: false,
-    };
-    let works = [revert("s7"), restore, revert("undo")];
-    let refused = |cluster: &Cluster| {
-        works
-            .each_ref()
-            .map(|work| check_keeps_undo(&cluster.view, vm_id(1), work).is_err())
-    };
-    assert_eq!(refused(&cluster), [false; 3]);
-    change(&mut cluster, 1, |points| {
-        points.replaced = Some(ReplacedDisks {
-            operation: operation_id(8),
-            at_ms: 0,
-            host: None,
-            snapshots: Vec::new(),
-            shares_layers: false,
-            live_restore: None,
-        });
-    });
-    assert_eq!(refused(&cluster), [true, true, false]);
-}
-
-#[test]
 fn operations_that_would_disturb_each_other_are_refused() {
     let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
@@ -171,7 +141,10 @@ fn operations_that_would_disturb_each_other_are_refused() {
         snapshot: name(text),
         description: String::new(),
     };
-    let revert = |text| DiskTask::Revert { snapshot: name(text) };
+    let revert = |text| DiskTask::Revert {
+        snapshot: name(text),
+        may_discard: false,
+    };
     let backup = |text| DiskTask::Backup {
         target: name(text),
         plan: None,
@@ -348,7 +321,14 @@ fn a_revert_to_undo_is_refused_if_its_disks_stayed_on_another_host() {
                 ..replaced_with(Vec::new())
             });
         });
-        refusal_of(&cluster, &DiskTask::Revert { snapshot: name("undo") }).map(|refused| refused.message)
+        refusal_of(
+            &cluster,
+            &DiskTask::Revert {
+                snapshot: name("undo"),
+                may_discard: true,
+            },
+        )
+        .map(|refused| refused.message)
     };
     let local = || with_disk(Cluster::with_hosts(2), 1, 1);
     assert_eq!(refusal(local(), 1), None);

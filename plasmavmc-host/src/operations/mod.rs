@@ -190,12 +190,13 @@ async fn execute_task(operation: &DiskOperation, task: &Task) -> Result<String, 
             DiskTask::Snapshot { snapshot, description } => {
                 snapshots::take(operation, *vm, snapshot, description).await
             }
-            DiskTask::Revert { snapshot } => snapshots::revert(operation, *vm, snapshot).await,
+            DiskTask::Revert { snapshot, .. } => snapshots::revert(operation, *vm, snapshot).await,
             DiskTask::Backup { target, plan } => backups::write_backup(operation, *vm, target, plan.as_ref()).await,
             DiskTask::Restore {
                 target,
                 backup,
                 is_live,
+                ..
             } => restore::restore_in_place(operation, *vm, (target, backup, *is_live)).await,
             DiskTask::Recreate {
                 target,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::operations::replace::{Replacement, StagedFiles, Step, in_transition};
+use plasmavmc_core::snapshots::restore_points;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{failpoint, new_operation_id, task};
@@ -32,9 +33,15 @@ pub async fn replace_disks(operation: &DiskOperation, vm: VmId, live: Option<Liv
         .await
         .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
     let name = operation.with_view(|view| view.vm_name(vm));
+    let undo = ReplacedDisks::SNAPSHOT_NAME;
+    let replaced = operation.with_view(|view| restore_points(view, vm).replaced);
+    if replaced.is_some_and(|replaced| replaced.operation != operation.id) {
+        return Ok(format!(
+            "{outcome}; the disks of the unfinished restore are deleted, and snapshot {undo} has those from before it"
+        ));
+    }
     Ok(format!(
-        "{outcome}; to undo this within a day, revert {name} to snapshot {}",
-        ReplacedDisks::SNAPSHOT_NAME
+        "{outcome}; to undo this within a day, revert {name} to snapshot {undo}"
     ))
 }
 

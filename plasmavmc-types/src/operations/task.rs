@@ -60,6 +60,9 @@ pub enum DiskTask {
     },
     Revert {
         snapshot: ShortName,
+        /// The consent to delete data that the snapshot `undo` will not have afterwards.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        may_discard: bool,
     },
     Backup {
         target: ShortName,
@@ -72,6 +75,9 @@ pub enum DiskTask {
         backup: String,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_live: bool,
+        /// As for a revert.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        may_discard: bool,
     },
     /// Creates the VM.
     Recreate {

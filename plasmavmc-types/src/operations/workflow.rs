@@ -417,4 +417,7 @@ pub struct VmArrival {
     pub backup: Option<String>,
     pub is_live: bool,
     pub starts: bool,
+    /// For the restore of a VM that comes back: see [`super::DiskTask::Restore`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_discard: bool,
 }

@@ -54,7 +54,8 @@ pub enum SnapshotCommand {
         /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
         #[arg(short, long)]
         yes: bool,
-        /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one
+        /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one. When you
+        /// undo a restore: give up the snapshots that were taken since
         #[arg(long)]
         discard_undo: bool,
     },
@@ -346,7 +347,8 @@ pub struct RestoreArgs {
     /// Until `vm get` no longer shows the restore, the guest waits whenever the target is unreachable
     #[arg(long)]
     pub live: bool,
-    /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one
+    /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one. During a
+    /// live restore: delete what the guest has written since it began
     #[arg(long, conflicts_with = "new_name")]
     pub discard_undo: bool,
     /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking

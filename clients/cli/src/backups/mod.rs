@@ -178,13 +178,11 @@ async fn find_backup(context: &Context, which: &BackupSelector) -> Result<(VmBac
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (vm, (backup, exists)) = (&args.which.vm, find_backup(context, &args.which).await?);
-    let mut discard_undo = args.discard_undo;
     if exists && args.new_name.is_none() && !args.yes {
         let question = format!(
             "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a new VM instead.)"
         );
-        discard_undo |=
-            snapshots::confirm_replacement(context, vm, &snapshots::fetch_all(context, vm).await?, &question)?;
+        confirm(&question)?;
     }
     let request = RestoreBackupRequest {
         replaces: if exists { backup.vm_id } else { String::new() },
@@ -198,9 +196,16 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         temporary: false,
         drop_affinity: args.drop_affinity,
-        discard_undo,
+        discard_undo: false,
     };
-    let operation = context.client.call_slow(&format!("restore vm {vm}"), request).await?;
+    let send = async |discard_undo| {
+        let request = RestoreBackupRequest {
+            discard_undo,
+            ..request.clone()
+        };
+        context.client.call_slow(&format!("restore vm {vm}"), request).await
+    };
+    let operation = snapshots::send_replacement(args.discard_undo, args.yes, send).await?;
     progress::wait_or_detach(context, operation, args.wait, restored_message).await
 }
 

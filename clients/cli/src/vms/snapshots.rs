@@ -14,8 +14,6 @@ use crate::progress;
 use crate::show::{age, format_timestamp, now_ms, snapshots_table};
 
 const ALWAYS_WAIT: WaitArgs = WaitArgs { no_wait: false };
-/// The name under which the disks before the last restore or revert are listed.
-const UNDO_SNAPSHOT: &str = "undo";
 
 pub async fn move_disks(
     context: &Context,
@@ -88,25 +86,23 @@ pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Fai
         .snapshots)
 }
 
-/// Asks before disks are replaced, if there is a terminal. Returns whether the user has agreed to lose `undo`, too.
-pub fn confirm_replacement(
-    context: &Context,
-    vm: &str,
-    snapshots: &[Snapshot],
-    question: &str,
-) -> Result<bool, Failure> {
-    if !is_interactive() {
-        return Ok(false);
+/// Sends a revert or a restore, with or without the consent to discard. If the cluster asks for that consent and there is
+/// a terminal, the user gets the question.
+pub async fn send_replacement(
+    discard_undo: bool,
+    yes: bool,
+    send: impl AsyncFn(bool) -> Result<Operation, Failure>,
+) -> Result<Operation, Failure> {
+    let may_ask = !yes && is_interactive();
+    match send(discard_undo).await {
+        Err(Failure::Rejected { answer, .. })
+            if may_ask && (answer.is(Reason::UndoExists) || answer.is(Reason::WouldDiscard)) =>
+        {
+            confirm(&format!("warning: {}. Continue?", answer.message))?;
+            send(true).await
+        }
+        sent => sent,
     }
-    let undo = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT);
-    if let Some(undo) = undo {
-        context.print_note(&format!(
-            "This permanently deletes the disks that {vm} had before the restore or revert {} ago. To keep those \
-             instead of the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO_SNAPSHOT}",
-            age(now_ms(), undo.created_at_ms)
-        ));
-    }
-    confirm(question).map(|()| undo.is_some())
 }
 
 pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
@@ -128,23 +124,25 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             vm,
             name,
             yes,
-            mut discard_undo,
+            discard_undo,
         } => {
             let snapshots = fetch_all(context, &vm).await?;
             if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.name == name && !yes) {
                 let age = age(now_ms(), snapshot.created_at_ms);
-                let question =
-                    format!("Revert {vm} to a snapshot from {age} ago? Data that is in no snapshot is discarded.");
-                let at_risk: &[Snapshot] = if name == UNDO_SNAPSHOT { &[] } else { &snapshots };
-                discard_undo |= confirm_replacement(context, &vm, at_risk, &question)?;
+                confirm(&format!(
+                    "Revert {vm} to a snapshot from {age} ago? Data that is in no snapshot is discarded."
+                ))?;
             }
-            let request = RevertSnapshotRequest {
-                id: vm.clone(),
-                snapshot: name.clone(),
-                request_id: context.request_id(),
-                discard_undo,
+            let send = async |discard_undo| {
+                let request = RevertSnapshotRequest {
+                    id: vm.clone(),
+                    snapshot: name.clone(),
+                    request_id: context.request_id(),
+                    discard_undo,
+                };
+                context.call(&format!("revert vm {vm}"), request).await
             };
-            let operation = context.call(&format!("revert vm {vm}"), request).await?;
+            let operation = send_replacement(discard_undo, yes, send).await?;
             progress::wait_or_detach(context, operation, ALWAYS_WAIT, |ended| {
                 format!("reverted {vm} to snapshot {name}: {}", ended.step)
             })

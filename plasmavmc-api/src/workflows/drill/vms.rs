@@ -200,7 +200,11 @@ impl Drill<'_> {
             snapshot: snapshot.clone(),
             description: String::new(),
         };
-        let finding = self.go_back(vm, take, || Ok(DiskTask::Revert { snapshot }), ["taken", "reverted"]);
+        let revert = DiskTask::Revert {
+            snapshot,
+            may_discard: true,
+        };
+        let finding = self.go_back(vm, take, || Ok(revert), ["taken", "reverted"]);
         Ok(vec![finding.await?])
     }
 
@@ -234,6 +238,7 @@ impl Drill<'_> {
                 target: target.clone(),
                 backup: self.view(|view| last_backup(view, vm, target))?.id,
                 is_live: false,
+                may_discard: true,
             })
         };
         let written = format!("written to {target}");

@@ -66,6 +66,7 @@ fn arrival() -> VmArrival {
         backup: None,
         is_live: false,
         starts: true,
+        may_discard: false,
     }
 }
 

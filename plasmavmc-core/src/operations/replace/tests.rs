@@ -21,7 +21,10 @@ struct World {
 
 impl World {
     fn reverting_to(target: &str) -> Self {
-        let work = DiskTask::Revert { snapshot: name(target) };
+        let work = DiskTask::Revert {
+            snapshot: name(target),
+            may_discard: false,
+        };
         let mut cluster = with_work(with_disk(Cluster::with_hosts(2), 1, 1), OperationState::Running, work);
         change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
         let replacement = Replacement {
@@ -273,10 +276,23 @@ fn an_undo_brings_back_the_snapshots_of_the_replaced_disks_unless_they_were_dele
     assert_eq!(World::reverting_to("undo").finish(), "SNAPSHOT_NOT_FOUND");
     let mut world = World::reverting_to("undo");
     change(&mut world.cluster, 1, |points| {
+        points.snapshots.clear();
         points.replaced = Some(replaced_with(vec![snapshot(8, false)]));
     });
     assert_eq!(world.finish(), ALL_STEPS.join(" "));
     assert_eq!(world.points().snapshots, [snapshot(8, false)]);
+}
+
+#[test]
+fn an_undo_that_appears_after_the_admission_is_not_deleted_without_consent() {
+    for (steps, rest) in [(0, "UNDO_EXISTS"), (2, "UNDO_EXISTS start")] {
+        let mut world = World::after(steps);
+        change(&mut world.cluster, 1, |points| {
+            points.replaced = Some(replaced_with(Vec::new()))
+        });
+        assert_eq!(world.finish(), rest);
+        assert_eq!(world.points().replaced, Some(replaced_with(Vec::new())));
+    }
 }
 
 #[test]

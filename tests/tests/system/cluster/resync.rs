@@ -301,7 +301,8 @@ mod slow {
                 put db saved; plasmavmc backup create db; put db newer; plasmavmc vm update db --size 80M; protected
                 pack=$(ls -S nas/data/*/* | head -1); cp $pack pack; printf damage | dd of=$pack bs=1M seek=1 conv=notrunc
                 plasmavmc backup restore db --live; has db saved
-                plasmavmc backup restore db --live; has db saved; layers . 0; put db live 8; put db beyond 70
+                refuses 'all that its guest has written' plasmavmc backup restore db --live
+                says 'undo has those from before' plasmavmc backup restore db --live --discard-undo; has db saved; layers . 0; put db live 8; put db beyond 70
                 soon says '^restore .*retrying' plasmavmc vm get db; says 'not protected' plasmavmc vm get db
                 for line in 'vm migrate db' 'vm migrate db --cold' 'vm snapshot create db s' 'backup create db' 'vm update db --size 90M' \
                     "backup delete $(ls -t nas/snapshots | head -1)" 'vm delete db --force --keep-disks'

@@ -12,7 +12,7 @@ import { Menu } from '../../parts/menu';
 import { Consistency, Button, Table } from '../../parts/show';
 import { go } from '../../route';
 import { isAdmin } from '../../session';
-import { reasonOf } from '../../words';
+import { explain, reasonOf } from '../../words';
 import { wrongName } from '../vm/fields';
 import { BackupFiles } from './files';
 
@@ -46,6 +46,10 @@ function RestoreInPlace({ vm, backup }: { vm: Vm; backup: VmBackup }) {
     if (dead) return restoreAsVm({ ...request, hostIsDead: true, start: true });
     const restore = (discardUndo: boolean) => api.backups.restoreBackup({ ...request, discardUndo });
     await restore(false).catch((error) => {
+      if (reasonOf(error) === 'WOULD_DISCARD')
+        return confirm('Delete what the guest has written?', explain(error).text, 'Delete and restore', () =>
+          restore(true),
+        );
       if (reasonOf(error) !== 'UNDO_EXISTS') throw error;
       confirm(
         'Delete the snapshot “undo”?',

@@ -15,7 +15,7 @@ import { Waiting, useLoaded } from '../../parts/load';
 import { Menu } from '../../parts/menu';
 import { Consistency, Button, Empty, State, Table } from '../../parts/show';
 import { isOperator } from '../../session';
-import { sentence } from '../../words';
+import { explain, reasonOf, sentence } from '../../words';
 import { Clone } from './actions';
 import { wrongName } from './fields';
 
@@ -151,12 +151,18 @@ function acceptDamage({ id, name }: Vm) {
 
 async function revert(vm: Vm, snapshot: Snapshot) {
   const hasUndo = (await api.snapshots.listSnapshots({ id: vm.id })).snapshots.some(({ name }) => name === 'undo');
+  const discardsUndo = hasUndo && snapshot.name !== 'undo';
   const consequence =
     `The disks return to snapshot ${snapshot.name} of ${time(snapshot.createdAtMs)}. Later snapshots are kept. A running VM is powered off and restarted.\n` +
     'You can undo this for 24 hours, or until the next revert: revert to the snapshot “undo”.' +
-    (hasUndo && snapshot.name !== 'undo' ? ' The “undo” of the previous revert is deleted now.' : '');
+    (discardsUndo ? ' The “undo” of the previous revert is deleted now.' : '');
+  const send = (discardUndo: boolean) =>
+    api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name, discardUndo });
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
-    api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name, discardUndo: hasUndo }),
+    send(discardsUndo).catch((error) => {
+      if (reasonOf(error) !== 'WOULD_DISCARD') throw error;
+      confirm('Give up these snapshots?', explain(error).text, 'Give up and revert', () => send(true));
+    }),
   );
 }
 

@@ -124,7 +124,10 @@ impl World {
     pub fn disk_request_transaction(&mut self, vm: VmId, request: DiskRequest, now_ms: u64) -> Option<Transaction> {
         let view = self.store.latest_view().clone();
         let (points, target) = (snapshots::restore_points(&view, vm), target_name());
-        let revert = |snapshot| DiskTask::Revert { snapshot };
+        let revert = |snapshot| DiskTask::Revert {
+            snapshot,
+            may_discard: true,
+        };
         let work = match request {
             DiskRequest::DeleteUndo => return snapshots::edit_restore_points(&view, vm, |it| it.replaced = None),
             DiskRequest::DeleteSnapshot => {
@@ -138,6 +141,7 @@ impl World {
                 backup: points.backups.get(&target)?.last.as_ref()?.id.clone(),
                 target,
                 is_live: false,
+                may_discard: true,
             },
             DiskRequest::Move => {
                 let pools = view.vm_record(vm)?.spec().own_pools();

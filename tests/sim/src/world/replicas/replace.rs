@@ -51,13 +51,13 @@ impl KeeperStep<'_> {
         let (view, vm, storage) = (self.view, self.vm, &self.world.sites[self.site].storage);
         let file = storage.files.get(&vm).ok_or_else(disk_error)?;
         let staged = match work {
-            DiskTask::Revert { snapshot } if let Some(replaced) = snapshots::replaced_disks(view, vm, snapshot) => {
+            DiskTask::Revert { snapshot, .. } if let Some(replaced) = snapshots::replaced_disks(view, vm, snapshot) => {
                 match storage.side_files.get(&(vm, replaced.operation)) {
                     Some(SideFiles::Replaced(kept)) => SideFiles::Staged(kept.clone()),
                     _ => return Err(disk_error()),
                 }
             }
-            DiskTask::Revert { snapshot } => {
+            DiskTask::Revert { snapshot, .. } => {
                 let ((_, snapshot), trusted) = (snapshots::find(view, vm, snapshot)?, TrustedSeals::for_vm(view, vm));
                 let tag = file.layers.tree.find(&trusted, snapshot.operation);
                 SideFiles::Overlay(tag.filter(|_| storage.can_open(vm)).ok_or_else(disk_error)?.to_owned())

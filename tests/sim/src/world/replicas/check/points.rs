@@ -56,10 +56,12 @@ impl World {
         let ledger = self.checker.ledgers.get_mut(&vm)?;
         let at_seal = |seal| Some(ledger.seals.get(&seal)?.map(|value| vec![value]));
         let history = match work {
-            DiskTask::Revert { snapshot } if let Some(replaced) = snapshots::replaced_disks(before, vm, snapshot) => {
+            DiskTask::Revert { snapshot, .. }
+                if let Some(replaced) = snapshots::replaced_disks(before, vm, snapshot) =>
+            {
                 ledger.replaced.get(&replaced.operation)?.clone()
             }
-            DiskTask::Revert { snapshot } => at_seal(snapshots::find(before, vm, snapshot).ok()?.1.operation)?,
+            DiskTask::Revert { snapshot, .. } => at_seal(snapshots::find(before, vm, snapshot).ok()?.1.operation)?,
             DiskTask::Restore { backup, .. } => at_seal(backup.parse().ok()?)?,
             _ => return None,
         };
