@@ -17,6 +17,9 @@ use tonic::{Request, Response};
 
 use crate::Api;
 use crate::error::{ApiError, RpcResult};
+use crate::update_mask::{Update, maskable, paths};
+
+maskable!(api::AcmeSettings: names directory_url email challenge http_port);
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const MAX_NAMES: usize = 100;
@@ -136,7 +139,8 @@ fn requested_record(before: CertificateRecord, request: &SetCertificateRequest) 
             "cannot be combined with a certificate of your own",
         ));
     }
-    let acme = parse_acme(acme)?;
+    let stored = before.acme.as_ref().map(acme_to_api).unwrap_or_default();
+    let acme = parse_acme(&Update::new(acme.clone(), paths!(request))?.apply_to(stored))?;
     if !request.accept_terms {
         return Err(ApiError::invalid_field(
             "accept_terms",
@@ -190,5 +194,34 @@ impl CertificateService for Api {
         });
         changed.await?;
         Ok(Response::new(backend.read_view(certificate_to_api)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_for_other_names_keeps_the_authority_and_the_challenge() {
+        let request = |acme| SetCertificateRequest {
+            acme: Some(acme),
+            accept_terms: true,
+            ..SetCertificateRequest::default()
+        };
+        let first = api::AcmeSettings {
+            names: vec!["a.example.org".to_owned()],
+            directory_url: "https://ca.lan/acme".to_owned(),
+            email: "me@example.org".to_owned(),
+            challenge: Challenge::Dns01.into(),
+            http_port: 0,
+        };
+        let stored = requested_record(CertificateRecord::default(), &request(first.clone())).unwrap();
+        let names = vec!["b.example.org".to_owned()];
+        let renamed = request(api::AcmeSettings {
+            names: names.clone(),
+            ..api::AcmeSettings::default()
+        });
+        let next = requested_record(stored, &renamed).unwrap().acme.unwrap();
+        assert_eq!(acme_to_api(&next), api::AcmeSettings { names, ..first });
     }
 }

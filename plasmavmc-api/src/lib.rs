@@ -9,6 +9,7 @@
 //!   visibility  which VMs a caller saw when, for streams
 //!   subscriber  the client of a stream of changes
 //!   requests    a repeated request gets the same answer as the first
+//!   update_mask a change of settings leaves alone what it does not name
 //!   vmids       which vmid a new VM gets
 //!   show        what clients see of VMs, hosts and operations
 //!   history     what changed between two revisions, for streams that resume
@@ -64,6 +65,7 @@ mod snapshots;
 mod subscriber;
 pub mod telemetry;
 pub mod transfer;
+mod update_mask;
 pub mod upgrade;
 mod visibility;
 mod vmids;

@@ -6,6 +6,7 @@ use crate::args::AlertCommand;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::password;
+use crate::update_mask::UpdateMask;
 
 pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure> {
     let unless_off = |text: String| if text == "off" { String::new() } else { text };
@@ -24,16 +25,19 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
         AlertCommand::Ntfy { url } => request.ntfy = Some(unless_off(url)),
         AlertCommand::Heartbeat { url } => request.heartbeat = Some(unless_off(url)),
         AlertCommand::Mail { server, user, from, to } => {
-            let password = user
-                .as_ref()
-                .map(|user| password::read(&format!("Password of {user}: ")));
+            let password = match user.as_deref() {
+                None | Some("") => None,
+                Some(user) => Some(password::read(&format!("Password of {user}: "))?),
+            };
+            let mut named = UpdateMask::default();
             request.mail = Some(Mail {
-                server: unless_off(server),
-                password: password.transpose()?.unwrap_or_default(),
-                user: user.unwrap_or_default(),
-                from: from.unwrap_or_default(),
-                to,
+                server: named.value("server", server.map(unless_off)),
+                password: named.value("password", password),
+                user: named.value("user", user),
+                from: named.value("from", from),
+                to: named.list("to", to),
             });
+            request.update_mask = Some(named.into());
         }
     }
     let alerts = context.call("update the alert settings", request).await?;

@@ -13,6 +13,7 @@ use crate::args::{AcmeArgs, CertificateCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::format_timestamp;
+use crate::update_mask::UpdateMask;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The leader gives up an order after 30 minutes.
@@ -49,16 +50,22 @@ fn read_pem(path: &Path) -> Result<String, Failure> {
 }
 
 fn acme_request(args: AcmeArgs) -> SetCertificateRequest {
-    let challenge = if args.dns { Challenge::Dns01 } else { Challenge::Http01 };
+    let challenge = match args.dns {
+        true => Some(Challenge::Dns01),
+        false => args.http_port.map(|_| Challenge::Http01),
+    };
+    let mut named = UpdateMask::default();
+    let acme = AcmeSettings {
+        names: named.list("names", args.names),
+        directory_url: named.value("directory_url", args.directory),
+        email: named.value("email", args.email),
+        challenge: named.value("challenge", challenge).into(),
+        http_port: named.value("http_port", args.http_port).into(),
+    };
     SetCertificateRequest {
         accept_terms: args.accept_terms,
-        acme: Some(AcmeSettings {
-            names: args.names,
-            directory_url: args.directory.unwrap_or_default(),
-            email: args.email.unwrap_or_default(),
-            challenge: challenge.into(),
-            http_port: args.http_port.unwrap_or(0).into(),
-        }),
+        acme: Some(acme),
+        update_mask: Some(named.into()),
         ..SetCertificateRequest::default()
     }
 }

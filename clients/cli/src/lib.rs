@@ -55,6 +55,7 @@ mod resume;
 mod run;
 mod show;
 mod transfer;
+mod update_mask;
 mod upgrade;
 mod vms;
 mod volume;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::{ContextKind, ContextValue};
 use clap::{ColorChoice, CommandFactory, FromArgMatches};
 
 use crate::access::{login, oidc, user};
@@ -73,18 +73,8 @@ fn parse_command_line(line: &[OsString]) -> Result<Cli, clap::Error> {
     let plain = line.iter().any(|word| word == "--no-color");
     let colours = if plain { ColorChoice::Never } else { ColorChoice::Auto };
     let matches = Cli::command().color(colours).try_get_matches_from(line);
-    let matches = matches.map_err(|error| with_limits_tip(with_subcommand_tip(error, line), line))?;
+    let matches = matches.map_err(|error| with_subcommand_tip(error, line))?;
     Cli::from_arg_matches(&matches)
-}
-
-/// Whoever adds only the missing arguments to `user set` removes the other limits of the user.
-fn with_limits_tip(mut error: clap::Error, line: &[OsString]) -> clap::Error {
-    let is_user_set = line.windows(2).any(|words| words[0] == "user" && words[1] == "set");
-    if is_user_set && error.kind() == ErrorKind::MissingRequiredArgument {
-        let tip = "limits that you leave out are removed, so repeat all that 'plasmavmc user list' shows".to_owned();
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-    error
 }
 
 fn with_subcommand_tip(mut error: clap::Error, line: &[OsString]) -> clap::Error {

@@ -85,3 +85,10 @@ export function consoleSocket(kind: 'serial' | 'screen', vm: string): WebSocket 
 export function pause(ms: number): Promise<void> {
   return new Promise((resume) => setTimeout(resume, ms));
 }
+
+/** The mask that names every field of these settings, also the empty ones. A field that is `undefined` stays as it is. */
+export const maskOf = (settings: object) => ({
+  paths: Object.entries(settings)
+    .filter(([, value]) => value !== undefined)
+    .map(([name]) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`)),
+});

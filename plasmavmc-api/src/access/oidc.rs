@@ -14,21 +14,25 @@ use plasmavmc_core::access::logins;
 use plasmavmc_core::access::oidc::{self, LOGIN_TTL_MS, OidcRefusal};
 use plasmavmc_core::stored::OidcConfig;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_identity::Secret;
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Key, Login, LoginKind, SingletonId, Transaction};
-use plasmavmc_types::{Role, TokenId};
+use plasmavmc_types::{Reason, Role, TokenId};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::logins::login_owner;
+use crate::update_mask::{Update, maskable, paths};
 use crate::{ApiError, Member};
 
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u64 = 256 << 10;
 const MAX_SETTINGS_BYTES: usize = 16 << 10;
 const KEY: Key = Key::Oidc(SingletonId);
+
+maskable!(api::Oidc: issuer client_id client_secret name_claim groups_claim admin_groups operator_groups viewer_groups);
 
 fn stored_config(view: &ClusterView) -> Option<OidcConfig> {
     view.oidc.get(&SingletonId).map(|stored| stored.value.clone())
@@ -61,17 +65,35 @@ pub async fn get(member: &Member) -> Result<api::Oidc, ApiError> {
     Ok(config_to_api(member.backend.read_view(stored_config)))
 }
 
-pub async fn set(member: &Member, request: &api::Oidc) -> Result<api::Oidc, ApiError> {
-    let discovered = match request.issuer.as_str() {
-        "" => None,
-        _ => Some(discover(member, request).await?),
+/// The settings after a change, with the secret. `None`: single sign-on is off.
+fn updated_settings(stored: Option<OidcConfig>, update: &Update<api::Oidc>) -> Option<api::Oidc> {
+    let old = api::Oidc {
+        client_secret: stored.as_ref().map(|it| it.client_secret.clone()).unwrap_or_default(),
+        ..config_to_api(stored)
+    };
+    let mut next = update.apply_to(old.clone());
+    let is_same_issuer = next.issuer.trim_end_matches('/') == old.issuer.trim_end_matches('/');
+    let is_same_client = is_same_issuer && next.client_id == old.client_id;
+    if !is_same_client && !update.names("client_secret") {
+        next.client_secret.clear();
+    }
+    let turns_off = update.names("issuer") && next.issuer.is_empty();
+    (!turns_off).then_some(next)
+}
+
+pub async fn set(member: &Member, request: &api::SetOidcRequest) -> Result<api::Oidc, ApiError> {
+    let update = Update::new(request.oidc.clone().unwrap_or_default(), paths!(request))?;
+    member.backend.catch_up().await?;
+    let before = member.backend.read_view(stored_config);
+    let next = match updated_settings(before.clone(), &update) {
+        Some(settings) => Some(discover(member, &settings).await?),
+        None => None,
     };
     let changed = member.backend.change_returning(|view| {
-        let mut next = discovered.clone();
-        if let Some((next, old)) = next.as_mut().zip(stored_config(view))
-            && (&next.issuer, &next.client_id, next.client_secret.as_str()) == (&old.issuer, &old.client_id, "")
-        {
-            next.client_secret = old.client_secret;
+        let stored = stored_config(view);
+        if stored != before && stored != next {
+            let message = "the settings for single sign-on were changed meanwhile: try again".to_owned();
+            return Err(rejection(Reason::Contended, message).into());
         }
         let write = Transaction::new().expect_unchanged(KEY, view.oidc.get(&SingletonId));
         let issuer = next.as_ref().map(|next| &next.issuer);
@@ -80,7 +102,7 @@ pub async fn set(member: &Member, request: &api::Oidc) -> Result<api::Oidc, ApiE
             Some(next) => write.put(Entry::Oidc(SingletonId, next)),
             None => write.delete(KEY),
         };
-        Ok((Some(write), config_to_api(next)))
+        Ok((Some(write), config_to_api(next.clone())))
     });
     changed.await
 }
@@ -327,4 +349,31 @@ pub async fn log_in(
         Ok((Some(write.put(Entry::User(name, user))), Ok(())))
     });
     admitted.await?.map_err(refused)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_keeps_what_it_does_not_name_but_no_secret_for_another_issuer() {
+        let stored = OidcConfig {
+            issuer: "https://one.lan".to_owned(),
+            client_id: "vms".to_owned(),
+            client_secret: "rosebud".to_owned(),
+            roles: [("ops".to_owned(), Role::Admin)].into(),
+            ..OidcConfig::default()
+        };
+        let after = |edit: fn(&mut api::Oidc), paths: &[String]| {
+            let mut given = api::Oidc::default();
+            edit(&mut given);
+            updated_settings(Some(stored.clone()), &Update::new(given, paths).unwrap())
+        };
+        let more = after(|it| it.viewer_groups = vec!["staff".to_owned()], &[]).unwrap();
+        assert_eq!(more.client_secret, "rosebud");
+        assert_eq!([more.admin_groups, more.viewer_groups], [["ops"], ["staff"]]);
+        let moved = after(|it| it.issuer = "https://other.lan".to_owned(), &[]).unwrap();
+        assert_eq!([moved.client_id, moved.client_secret], ["vms", ""]);
+        assert_eq!(after(|_| (), &["issuer".to_owned()]), None);
+    }
 }

@@ -21,7 +21,10 @@ use tonic::{Request, Response};
 use crate::access::{authority, logins, oidc, tokens};
 use crate::caller::Identity;
 use crate::error::{ApiError, RpcResult, to_rpc_result};
+use crate::update_mask::{Update, maskable, paths};
 use crate::{Api, Member};
+
+maskable!(api::Limits: key value max_vms max_vcpus max_memory_mb max_disk_mb networks ports);
 
 fn user_to_api(name: &UserName, user: &User) -> api::User {
     api::User {
@@ -53,7 +56,7 @@ fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError
     if role == Role::Admin {
         return Err(ApiError::invalid_field(
             "only",
-            "cannot be set for an admin: choose the role operator or viewer",
+            "cannot be set for an admin: choose the role operator or viewer, or remove the user's limits",
         ));
     }
     Ok(UserScope {
@@ -119,19 +122,36 @@ async fn create(member: &Member, request: &CreateUserRequest) -> Result<CreateUs
     })
 }
 
+fn updated_user(stored: &User, request: &api::UpdateUserRequest) -> Result<User, ApiError> {
+    let role = match request.role {
+        0 => stored.role,
+        role => role_from_api(role)?,
+    };
+    let mut only = match request.remove_limits {
+        true => None,
+        false => stored.only.as_ref().map(limits_to_api),
+    };
+    let update = Update::new(request.only.clone().unwrap_or_default(), paths!(request))?;
+    if !update.is_empty() {
+        only = Some(update.apply_to(only.unwrap_or_default()));
+    }
+    if only.as_ref().is_some_and(|only| only.key.is_empty()) {
+        let problem = "is required: limits apply to the VMs with a label, so specify that label too";
+        return Err(ApiError::invalid_field("only.key", problem));
+    }
+    Ok(User {
+        role,
+        only: only.map(|only| limits_from_api(role, &only)).transpose()?,
+        ..stored.clone()
+    })
+}
+
 async fn update(member: &Member, request: &api::UpdateUserRequest) -> Result<api::User, ApiError> {
     let unknown = || ApiError::UserNotFound(request.name.clone());
     let name = UserName::new(request.name.as_str()).map_err(|_| unknown())?;
-    let role = role_from_api(request.role)?;
-    let only = request.only.as_ref().map(|only| limits_from_api(role, only));
-    let only = only.transpose()?;
     let updated = member.backend.change_returning(|view| {
         let stored = view.users.get(&name).ok_or_else(unknown)?;
-        let user = User {
-            role,
-            only: only.clone(),
-            ..stored.value.clone()
-        };
+        let user = updated_user(&stored.value, request)?;
         check_networks_exist(view, &user)?;
         let shown = user_to_api(&name, &user);
         // An open page or console would go on with the rights that it began with.
@@ -266,7 +286,7 @@ impl UserService for Api {
         to_rpc_result(oidc::get(&*self.member()?).await)
     }
 
-    async fn set_oidc(&self, request: Request<api::Oidc>) -> RpcResult<api::Oidc> {
+    async fn set_oidc(&self, request: Request<api::SetOidcRequest>) -> RpcResult<api::Oidc> {
         to_rpc_result(oidc::set(&*self.member()?, request.get_ref()).await)
     }
 
@@ -280,6 +300,46 @@ mod tests {
     use plasmavmc_store::{KeyRotation, KeyRotationStep};
 
     use super::*;
+
+    #[test]
+    fn a_change_of_a_user_keeps_what_it_does_not_name() {
+        let limits = api::Limits {
+            key: "owner".to_owned(),
+            value: "bob".to_owned(),
+            max_vms: 3,
+            ports: "80".to_owned(),
+            ..api::Limits::default()
+        };
+        let bob = User {
+            only: Some(limits_from_api(Role::Operator, &limits).unwrap()),
+            ..User::new(Role::Operator, [1; 32], 1)
+        };
+        let after = |edit: fn(&mut api::UpdateUserRequest)| {
+            let mut request = api::UpdateUserRequest::default();
+            edit(&mut request);
+            let user = updated_user(&bob, &request).ok()?;
+            Some((user.role, user.only.as_ref().map(limits_to_api)))
+        };
+        let viewer = after(|it| it.set_role(api::Role::Viewer));
+        assert_eq!(viewer, Some((Role::Viewer, Some(limits.clone()))));
+        let with_vcpus = api::Limits {
+            max_vcpus: 4,
+            ..limits.clone()
+        };
+        let changed = after(|it| it.only.get_or_insert_default().max_vcpus = 4);
+        assert_eq!(changed, Some((Role::Operator, Some(with_vcpus))));
+        let cleared = after(|it| it.update_mask.get_or_insert_default().paths = vec!["max_vms".to_owned()]);
+        assert_eq!(
+            cleared,
+            Some((Role::Operator, Some(api::Limits { max_vms: 0, ..limits })))
+        );
+        assert_eq!(after(|it| it.remove_limits = true), Some((Role::Operator, None)));
+        assert_eq!(after(|it| it.set_role(api::Role::Admin)), None);
+        assert_eq!(
+            after(|it| it.update_mask.get_or_insert_default().paths = vec!["typo".to_owned()]),
+            None
+        );
+    }
 
     #[test]
     fn nobody_is_invited_while_the_key_of_the_cluster_is_replaced() {

@@ -15,6 +15,9 @@ use tonic::{Request, Response};
 use self::send::{AlertMessage, deliver, prepare_mail, send_heartbeat};
 use crate::Api;
 use crate::error::{ApiError, RpcResult};
+use crate::update_mask::{Update, maskable, paths};
+
+maskable!(api::Mail: server user password from to);
 
 fn stored_config(view: &ClusterView) -> Alerts {
     let existing = view.alerts.get(&SingletonId);
@@ -50,7 +53,40 @@ fn alerts_to_api(alerts: Alerts) -> api::Alerts {
     }
 }
 
+/// `None`: mail is off.
+fn updated_mail(stored: Option<MailConfig>, update: &Update<api::Mail>) -> Result<Option<MailConfig>, ApiError> {
+    if update.is_empty() {
+        return Ok(stored);
+    }
+    let old = stored.map_or_else(api::Mail::default, |mail| api::Mail {
+        server: mail.server,
+        user: mail.user,
+        password: mail.password,
+        from: mail.from,
+        to: mail.to,
+    });
+    let mut next = update.apply_to(old.clone());
+    if update.names("server") && next.server.is_empty() {
+        return Ok(None);
+    }
+    let is_same_account = next.server == old.server && next.user == old.user;
+    if next.user.is_empty() {
+        next.password.clear();
+    } else if !is_same_account && !old.password.is_empty() && !update.names("password") {
+        let problem = "must be entered again for another server or user";
+        return Err(ApiError::invalid_field("mail.password", problem));
+    }
+    Ok(Some(MailConfig {
+        server: next.server,
+        user: next.user,
+        password: next.password,
+        from: next.from,
+        to: next.to,
+    }))
+}
+
 fn update_config(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
+    let mail = Update::new(request.mail.unwrap_or_default(), paths!(request))?;
     if request.heartbeat.is_some() {
         alerts.heartbeat_problem.clear();
     }
@@ -68,17 +104,7 @@ fn update_config(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts
         }
         *stored = Some(url).filter(|url| !url.is_empty());
     }
-    if let Some(mail) = request.mail {
-        let is_same = |existing: &MailConfig| existing.server == mail.server && existing.user == mail.user;
-        let kept = alerts.mail.take().filter(is_same).filter(|_| mail.password.is_empty());
-        alerts.mail = (!mail.server.is_empty()).then_some(MailConfig {
-            server: mail.server,
-            user: mail.user,
-            password: kept.map_or(mail.password, |existing| existing.password),
-            from: mail.from,
-            to: mail.to,
-        });
-    }
+    alerts.mail = updated_mail(alerts.mail.take(), &mail)?;
     if let Some(mail) = &alerts.mail
         && let Err((field, problem)) = prepare_mail(mail, &AlertMessage::default())
     {
@@ -154,22 +180,27 @@ mod tests {
                 from: "vms@example.org".to_owned(),
                 to: vec!["me@example.org".to_owned()],
             }),
+            update_mask: None,
         };
         let first = update_config(Alerts::default(), request("smtps://one.lan", "rosebud")).unwrap();
         assert!(!format!("{:?}", alerts_to_api(first.clone())).contains("rosebud"));
-        let password = |server| {
-            update_config(first.clone(), request(server, ""))
-                .unwrap()
-                .mail
-                .unwrap()
-                .password
-        };
-        assert_eq!(
-            [password("smtps://one.lan"), password("smtps://other.lan")],
-            ["rosebud", ""]
-        );
+        let password = |server| Some(update_config(first.clone(), request(server, "")).ok()?.mail?.password);
+        assert_eq!(password("smtps://one.lan").as_deref(), Some("rosebud"));
+        assert_eq!(password("smtps://other.lan"), None);
         for wrong in ["one.lan", "smtps://me:rosebud@one.lan"] {
-            assert!(update_config(first.clone(), request(wrong, "")).is_err(), "{wrong}");
+            assert!(
+                update_config(first.clone(), request(wrong, "rosebud")).is_err(),
+                "{wrong}"
+            );
         }
+
+        let mut recipient = SetAlertsRequest::default();
+        recipient.mail.get_or_insert_default().to = vec!["you@example.org".to_owned()];
+        let mut expected = first.clone();
+        expected.mail.as_mut().unwrap().to = vec!["you@example.org".to_owned()];
+        assert!(update_config(first.clone(), recipient).unwrap() == expected);
+        let mut off = SetAlertsRequest::default();
+        off.update_mask.get_or_insert_default().paths = vec!["server".to_owned()];
+        assert!(update_config(first, off).unwrap().mail.is_none());
     }
 }

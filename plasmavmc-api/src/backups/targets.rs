@@ -21,7 +21,10 @@ use plasmavmc_types::{
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::parse_name;
+use crate::update_mask::{Update, maskable, paths};
 use crate::{ApiError, Backend, LocalHost, Member};
+
+maskable!(api::BackupWatch: max_age_s rehearse_every_s);
 
 /// 190 bits.
 const KEY_LENGTH: usize = 32;
@@ -42,10 +45,7 @@ pub fn target_to_api(view: &ClusterView, name: &ShortName, target: &BackupTarget
         url: target.repository.redacted_url(),
         is_append_only: target.is_append_only,
         is_off_site: target.is_off_site,
-        watch: target.watch.as_ref().map(|watch| api::BackupWatch {
-            max_age_s: watch.max_age_s.get(),
-            rehearse_every_s: watch.rehearse_every_s.map_or(0, NonZeroU64::get),
-        }),
+        watch: target.watch.as_ref().map(watch_to_api),
         rehearsed_at_ms: target.rehearsal.as_ref().map_or(0, |it| it.at_ms),
         rehearsal_failure: target
             .rehearsal
@@ -161,6 +161,13 @@ pub async fn add(
     })
 }
 
+fn watch_to_api(watch: &TargetWatch) -> api::BackupWatch {
+    api::BackupWatch {
+        max_age_s: watch.max_age_s.get(),
+        rehearse_every_s: watch.rehearse_every_s.map_or(0, NonZeroU64::get),
+    }
+}
+
 fn parse_watch(watch: api::BackupWatch) -> Result<Option<TargetWatch>, ApiError> {
     if (1..MIN_INTERVAL_S).contains(&watch.max_age_s) {
         return Err(ApiError::invalid_field(
@@ -188,9 +195,13 @@ pub async fn update(
 ) -> Result<api::BackupTarget, ApiError> {
     backend.catch_up().await?;
     let (name, old) = backend.read_view(|view| find_target(view, &request.name))?;
-    let watch = request.watch.map(parse_watch).transpose()?;
+    let watch = request
+        .watch
+        .map(|watch| Update::new(watch, paths!(request)))
+        .transpose()?;
     let mut repository = old.repository.clone();
     repository.credentials.extend(request.credentials);
+    repository.credentials.retain(|_, value| !value.is_empty());
     if !request.url.is_empty() {
         repository.url = request.url;
     }
@@ -213,7 +224,10 @@ pub async fn update(
         target.is_append_only = request.is_append_only.unwrap_or(target.is_append_only);
         target.is_off_site = request.is_off_site.unwrap_or(target.is_off_site);
         target.upload_mbit = request.upload_mbit.map_or(target.upload_mbit, NonZeroU32::new);
-        target.watch = watch.clone().unwrap_or(target.watch);
+        if let Some(update) = &watch {
+            let stored = target.watch.as_ref().map_or(update.given, watch_to_api);
+            target.watch = parse_watch(update.apply_to(stored))?;
+        }
         let shown = target_to_api(view, &name, &target);
         Ok((
             Some(backups::edit_target(view, &name, Transaction::new(), |it| *it = target)),

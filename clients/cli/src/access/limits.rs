@@ -1,4 +1,4 @@
-//! The commands that give a user the limits back that `user remove` or `user set` has removed.
+//! The command that gives a user the limits back that `user remove` has removed.
 //!
 //! Must never: print a command that lets the user use more VMs, or for longer, than before.
 
@@ -15,7 +15,7 @@ pub fn removal_note(user: &User, now_ms: u64) -> String {
     if user.is_from_oidc {
         return removed;
     }
-    let mut add = command("add", &user.name, user.role(), user.only.as_ref());
+    let mut add = add_command(&user.name, user.role(), user.only.as_ref());
     if user.expires_at_ms > 0 {
         let left_s = user.expires_at_ms.saturating_sub(now_ms) / 1000;
         add.push_str(&format!(" --valid {}s", left_s.max(1)));
@@ -23,37 +23,10 @@ pub fn removal_note(user: &User, now_ms: u64) -> String {
     format!("{removed}. To add this user again with the same role and limits:\n  {add}")
 }
 
-/// Names the limits that a change has removed, if there are any, and the command that puts them back.
-pub fn removed_limits_warning(before: &User, after: &User) -> Option<String> {
-    let old = before.only.as_ref()?;
-    let kept = after.only.as_ref().map(options).unwrap_or_default();
-    let mut removed = options(old);
-    removed.retain(|(flag, _)| kept.iter().all(|(other, _)| other != flag));
-    if removed.is_empty() {
-        return None;
-    }
-    let name = &after.name;
-    let effect = match after.only {
-        Some(_) => String::new(),
-        None => format!(" {name} now has access to all VMs."),
-    };
-    // An admin cannot have limits.
-    let role = match after.role() {
-        Role::Admin => before.role(),
-        role => role,
-    };
-    let set = command("set", name, role, after.only.as_ref());
-    let removed = join_options(&removed);
-    Some(format!(
-        "warning: these limits of {name} were left out, so they are removed:{removed}.{effect} To put them back:\n  \
-         {set}{removed}"
-    ))
-}
-
-fn command(verb: &str, name: &str, role: Role, limits: Option<&Limits>) -> String {
+fn add_command(name: &str, role: Role, limits: Option<&Limits>) -> String {
     let limits = join_options(&limits.map(options).unwrap_or_default());
     let (name, role) = (shell_quote_if_needed(name), role_name(role));
-    format!("plasmavmc user {verb} {name} --role {role}{limits}")
+    format!("plasmavmc user add {name} --role {role}{limits}")
 }
 
 /// The flags that set these limits, with their values.
@@ -147,35 +120,5 @@ mod tests {
             ..contractor()
         };
         assert_eq!(removal_note(&from_provider, 0), "removed user con");
-    }
-
-    #[test]
-    fn limits_that_were_left_out_are_named_and_put_back_beside_the_new_ones() {
-        let limits = Limits {
-            max_vcpus: 4,
-            ..label()
-        };
-        let warning = removed_limits_warning(&contractor(), &user(Role::Operator, Some(limits))).unwrap();
-        let removed = "--max-vms 3 --max-memory 1536M --max-disk 1G --ports 80,8000-8100 --network a --network b";
-        let end = format!(
-            "removed: {removed}. To put them back:\n  \
-             plasmavmc user set con --role operator --only owner=con --max-vcpus 4 {removed}"
-        );
-        assert!(warning.ends_with(&end), "{warning}");
-    }
-
-    #[test]
-    fn a_user_who_loses_the_label_is_said_to_have_all_vms() {
-        for role in [Role::Operator, Role::Admin] {
-            let warning = removed_limits_warning(&contractor(), &user(role, None)).unwrap();
-            let end = format!("all VMs. To put them back:\n  plasmavmc user set con --role operator {ALL}");
-            assert!(warning.ends_with(&end), "{warning}");
-        }
-    }
-
-    #[test]
-    fn a_change_that_removes_no_limit_has_no_warning() {
-        assert_eq!(removed_limits_warning(&contractor(), &contractor()), None);
-        assert_eq!(removed_limits_warning(&user(Role::Viewer, None), &contractor()), None);
     }
 }

@@ -5,12 +5,13 @@ use plasmavmc_proto::api::{
     Limits, ListApiTokensRequest, ListUsersRequest, Role, SetPasswordRequest, SetTotpRequest, UpdateUserRequest, User,
 };
 
-use super::limits::{removal_note, removed_limits_warning};
+use super::limits::removal_note;
 use crate::args::{QuotaArgs, RoleArg, TokenCommand, UserCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::password;
-use crate::show::{now_ms, print, print_warning, tokens_table, users_table};
+use crate::show::{now_ms, print, tokens_table, users_table};
+use crate::update_mask::UpdateMask;
 
 pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure> {
     match command {
@@ -21,11 +22,13 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             only,
             quota,
         } => {
+            let has_label = only.is_some();
+            let (limits, _) = limits_from_args(only, quota);
             let request = CreateUserRequest {
                 name,
                 role: role_from_arg(role).into(),
                 valid_s: valid.map_or(0, |valid| valid.as_secs()),
-                only: only.map(|label| limits_from_args(label, quota)),
+                only: has_label.then_some(limits),
             };
             add_user(context, request).await
         }
@@ -34,11 +37,15 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             role,
             only,
             quota,
+            no_limits,
         } => {
+            let (limits, named) = limits_from_args(only, quota);
             let request = UpdateUserRequest {
                 name,
-                role: role_from_arg(role).into(),
-                only: only.map(|label| limits_from_args(label, quota)),
+                role: role.map_or(Role::Unspecified, role_from_arg).into(),
+                only: Some(limits),
+                update_mask: Some(named.into()),
+                remove_limits: no_limits,
             };
             update_user(context, request).await
         }
@@ -78,18 +85,11 @@ async fn find_user(context: &Context, doing: &str, name: &str) -> Result<Option<
 
 async fn update_user(context: &Context, request: UpdateUserRequest) -> Result<(), Failure> {
     let doing = format!("update user {}", request.name);
-    let before = find_user(context, &doing, &request.name).await?;
-    let note = trust_note(&request.name, request.role(), request.only.as_ref());
-    let after = context.call(&doing, request).await?;
-    if let Some(note) = note {
+    let user = context.call(&doing, request).await?;
+    if let Some(note) = trust_note(&user.name, user.role(), user.only.as_ref()) {
         context.print_note(&note);
     }
-    let warning = before.and_then(|before| removed_limits_warning(&before, &after));
-    let printed = context.print_table(&[after], users_table);
-    if let Some(warning) = warning {
-        print_warning(&warning);
-    }
-    printed
+    context.print_table(&[user], users_table)
 }
 
 async fn remove_user(context: &Context, name: String) -> Result<(), Failure> {
@@ -176,17 +176,20 @@ async fn set_totp(context: &Context, name: String, enable: bool) -> Result<(), F
     Ok(())
 }
 
-fn limits_from_args((key, value): (String, String), quota: QuotaArgs) -> Limits {
-    Limits {
-        key,
-        value,
-        ports: quota.ports.unwrap_or_default(),
-        max_vms: quota.max_vms.unwrap_or(0),
-        max_vcpus: quota.max_vcpus.unwrap_or(0),
-        max_memory_mb: quota.max_memory.unwrap_or(0),
-        max_disk_mb: quota.max_disk.unwrap_or(0),
-        networks: quota.network,
-    }
+fn limits_from_args(only: Option<(String, String)>, quota: QuotaArgs) -> (Limits, UpdateMask) {
+    let mut named = UpdateMask::default();
+    let (key, value) = only.unzip();
+    let limits = Limits {
+        key: named.value("key", key),
+        value: named.value("value", value),
+        ports: named.value("ports", quota.ports),
+        max_vms: named.value("max_vms", quota.max_vms),
+        max_vcpus: named.value("max_vcpus", quota.max_vcpus),
+        max_memory_mb: named.value("max_memory_mb", quota.max_memory),
+        max_disk_mb: named.value("max_disk_mb", quota.max_disk),
+        networks: named.list("networks", quota.network),
+    };
+    (limits, named)
 }
 
 /// What an admin trusts an operator with.

@@ -13,6 +13,7 @@ pub enum UserCommand {
     #[command(
         after_help = "Examples:\n  plasmavmc user add alice --role operator\n  plasmavmc user add prometheus --role viewer --valid 1year\n  plasmavmc user add bob --role operator --only owner=bob --max-vms 5 --max-memory 8G --max-disk 200G"
     )]
+    #[command(mut_group("QuotaArgs", |quota| quota.requires("only")))]
     Add {
         /// User name, such as alice
         name: String,
@@ -28,23 +29,23 @@ pub enum UserCommand {
         #[command(flatten)]
         quota: QuotaArgs,
     },
-    /// Replace the role and the limits of a user
-    ///
-    /// The user keeps their login command and password. Limits that are not specified are removed.
-    /// A warning names them, and the command that puts them back.
+    /// Change the role or the limits of a user. What you do not specify stays as it is
     #[command(
-        after_help = "Examples:\n  plasmavmc user set alice --role admin\n  plasmavmc user set bob --role operator --only owner=bob --max-vms 10"
+        after_help = "Examples:\n  plasmavmc user set bob --max-vms 10\n  plasmavmc user set bob --max-disk none\n  plasmavmc user set alice --role admin --no-limits"
     )]
     Set {
         name: String,
         /// Role of the user
         #[arg(long, value_enum)]
-        role: RoleArg,
+        role: Option<RoleArg>,
         /// Restrict the user to VMs with this label, which is added to the VMs that they create
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
         only: Option<(String, String)>,
         #[command(flatten)]
         quota: QuotaArgs,
+        /// Remove the label and all other limits, which gives the user access to all VMs
+        #[arg(long, conflicts_with_all = ["only", "QuotaArgs"])]
+        no_limits: bool,
     },
     /// List users and their roles
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc user list")]
@@ -119,24 +120,24 @@ pub enum TokenCommand {
 // Without a doc comment, which would become the help text of the command.
 #[derive(Debug, Clone, Args)]
 pub struct QuotaArgs {
-    /// Quota: maximum number of VMs with the --only label
-    #[arg(long, value_name = "COUNT", requires = "only", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Quota: maximum number of VMs with the --only label. Each quota can be `none`
+    #[arg(long, value_name = "COUNT", value_parser = parse_quota_count)]
     pub max_vms: Option<u64>,
     /// Quota: total number of vCPUs of these VMs
-    #[arg(long, value_name = "COUNT", requires = "only", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "COUNT", value_parser = parse_quota_count)]
     pub max_vcpus: Option<u64>,
     /// Quota: total memory of these VMs
-    #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota_mb)]
     pub max_memory: Option<u64>,
     /// Quota: total disk space of these VMs; each snapshot is counted at the full size of its disks
-    #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota_mb)]
     pub max_disk: Option<u64>,
-    /// Network that the user can connect VMs to (repeatable) [default: private]
-    #[arg(long, value_name = "NAME", requires = "only")]
+    /// Network that the user can connect VMs to (repeatable); '' for the default [default: private]
+    #[arg(long, value_name = "NAME")]
     pub network: Vec<String>,
     /// Ports of the hosts that the user can expose, such as 80,8000-8100. A service of a host cannot start while
-    /// its port is exposed [default: none]
-    #[arg(long, value_name = "PORTS", requires = "only")]
+    /// its port is exposed; '' for none [default: none]
+    #[arg(long, value_name = "PORTS")]
     pub ports: Option<String>,
 }
 
@@ -150,7 +151,21 @@ pub enum RoleArg {
     Admin,
 }
 
+/// The API has 0 for no quota. Users must not get that by typing 0.
+const NO_QUOTA: &str = "none";
+
+fn parse_quota_count(text: &str) -> Result<u64, String> {
+    match text.parse::<u64>() {
+        _ if text == NO_QUOTA => Ok(0),
+        Ok(count) if count > 0 => Ok(count),
+        _ => Err(format!("expected a number from 1 on, or {NO_QUOTA}")),
+    }
+}
+
 fn parse_quota_mb(text: &str) -> Result<u64, String> {
+    if text == NO_QUOTA {
+        return Ok(0);
+    }
     match parse_size_mb(text)? {
         0 => Err("must be at least 1M".to_owned()),
         mb => Ok(mb),

@@ -34,15 +34,15 @@ pub enum AlertCommand {
         /// URL of the monitor, or off to disable
         url: String,
     },
-    /// Send alerts by email
+    /// Send alerts by email. What you do not specify stays as it is
     #[command(
         after_help = "Examples:\n  plasmavmc alert mail smtps://mail.example.org --user vms --from vms@example.org --to me@example.org\n  plasmavmc alert mail off"
     )]
     Mail {
         /// smtps://HOST for TLS, smtp://HOST:587?tls=required for STARTTLS, smtp://HOST without encryption, or off
         #[arg(id = "mail_server", value_name = "SERVER")]
-        server: String,
-        /// SMTP user name. Prompts for the password, or reads it from standard input
+        server: Option<String>,
+        /// SMTP user name, or '' for none. Prompts for the password, or reads it from standard input
         #[arg(long)]
         user: Option<String>,
         /// Sender address

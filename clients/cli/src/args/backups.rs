@@ -417,12 +417,12 @@ pub struct UpdateTargetArgs {
 pub struct WatchTargetArgs {
     /// Backup target name
     pub name: String,
-    /// Send an alert if the last backup of a VM is older than this
-    #[arg(long, value_name = "TIME", default_value = "30h", value_parser = parse_duration)]
-    pub max_age: Duration,
-    /// Interval between rehearsals. The first one begins now
-    #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration)]
-    pub rehearse_every: Duration,
+    /// Send an alert if the last backup of a VM is older than this [default: 30h]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub max_age: Option<Duration>,
+    /// Interval between rehearsals. The first one begins now [default: 168h]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub rehearse_every: Option<Duration>,
     /// Do not rehearse
     #[arg(long, conflicts_with = "rehearse_every")]
     pub no_rehearsals: bool,
@@ -456,6 +456,7 @@ pub enum TargetCommand {
     /// Watch the backups that another cluster writes to a target, and rehearse a take-over regularly
     ///
     /// An alert is sent when they get old, as when that site is gone, and when a rehearsal fails.
+    /// For a target that is watched already, what you do not specify stays as it is.
     #[command(
         after_help = "Examples:\n  plasmavmc backup target watch home --max-age 30m\n  plasmavmc backup target watch home --off"
     )]

@@ -13,6 +13,9 @@ pub enum CertificateCommand {
     ///
     /// Give each host a name that begins with its own, such as attic.example.org, or use a
     /// wildcard. The web UI then continues on another host without a warning if its own fails.
+    ///
+    /// Options that you do not specify stay as in the last order. '' clears --directory and --email,
+    /// and --http-port 80 goes back from --dns.
     #[command(
         after_help = "Examples:\n  plasmavmc certificate acme attic.example.org cellar.example.org --accept-terms\n  plasmavmc certificate acme '*.vms.example.org' --dns --accept-terms"
     )]

@@ -47,7 +47,7 @@ pub use devices::{DEVICE_EXAMPLES, DeviceCommand};
 pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
 pub use guests::GuestCommand;
 pub use images::{ImageArgs, ImageCommand, ImportArgs};
-pub use oidc::OidcCommand;
+pub use oidc::{OidcArgs, OidcCommand};
 pub use patch::{PatchArgs, RebootPolicyArg};
 pub use spec::{CreateArgs, GuestArgs, HardwareArgs, VmPolicyArgs};
 pub use tools::{DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs, ReportArgs};

@@ -12,6 +12,9 @@ pub enum OidcCommand {
     /// First register a client with the provider, with the redirect URI https://HOST:50051/ for each
     /// host. This command prompts for the client's secret, or reads it from standard input. Users
     /// are created at their first login, and get the highest role that has one of their groups.
+    ///
+    /// Later, what you do not specify stays as it is, and '' clears an option. The secret is asked for
+    /// only with the issuer or --client-id.
     #[command(
         after_help = "Example:\n  plasmavmc oidc set https://auth.example.org --client-id plasmavmc --admin-group ops --viewer-group staff"
     )]
@@ -24,11 +27,11 @@ pub enum OidcCommand {
 #[derive(Debug, Args)]
 pub struct OidcArgs {
     /// Issuer URL of the provider
-    pub issuer: String,
+    pub issuer: Option<String>,
     /// ID of the client at the provider
     #[arg(long, value_name = "ID")]
-    pub client_id: String,
-    /// Do not ask for a secret: the client has none, or keeps the one that is set
+    pub client_id: Option<String>,
+    /// Do not ask for a secret: the client has none
     #[arg(long)]
     pub no_secret: bool,
     /// Group whose members are admins (repeatable)
@@ -40,10 +43,10 @@ pub struct OidcArgs {
     /// Group whose members are viewers (repeatable)
     #[arg(long, value_name = "GROUP")]
     pub viewer_group: Vec<String>,
-    /// Claim that has a user's groups. With email, the groups above are email addresses
-    #[arg(long, value_name = "CLAIM", default_value = "groups")]
-    pub groups_claim: String,
-    /// Claim that gives a new user its name
-    #[arg(long, value_name = "CLAIM", default_value = "preferred_username")]
-    pub name_claim: String,
+    /// Claim that has a user's groups. With email, the groups above are email addresses [default: groups]
+    #[arg(long, value_name = "CLAIM")]
+    pub groups_claim: Option<String>,
+    /// Claim that gives a new user its name [default: preferred_username]
+    #[arg(long, value_name = "CLAIM")]
+    pub name_claim: Option<String>,
 }

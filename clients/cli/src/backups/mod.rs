@@ -299,6 +299,7 @@ async fn update_target(context: &Context, args: UpdateTargetArgs) -> Result<(), 
         upload_mbit: args.upload_limit,
         force: args.force,
         watch: None,
+        update_mask: None,
     };
     let target = context.client.call_slow("update the backup target", request).await?;
     if args.append_only == Some(true) {

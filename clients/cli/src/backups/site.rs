@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress::{self, ProgressLine};
 use crate::show::{item_line, now_ms, take_over_text, targets_table};
+use crate::update_mask::UpdateMask;
 use crate::vms::{confirm, is_interactive};
 
 /// The name of a target that a take-over adds, unless another one is given.
@@ -188,17 +189,36 @@ pub async fn reclaim(context: &Context, args: ReclaimArgs) -> Result<(), Failure
 }
 
 pub async fn watch(context: &Context, args: WatchTargetArgs) -> Result<(), Failure> {
-    let watch = BackupWatch {
-        max_age_s: if args.off { 0 } else { args.max_age.as_secs().max(1) },
-        rehearse_every_s: if args.no_rehearsals {
-            0
-        } else {
-            args.rehearse_every.as_secs()
-        },
+    let max_age_s = match args.off {
+        true => Some(0),
+        false => args.max_age.map(|age| age.as_secs().max(1)),
     };
+    let rehearse_every_s = match args.no_rehearsals {
+        true => Some(0),
+        false => args.rehearse_every.map(|every| every.as_secs()),
+    };
+    let mut named = UpdateMask::default();
+    let watch = BackupWatch {
+        max_age_s: named.value_or("max_age_s", max_age_s, 30 * 3600),
+        rehearse_every_s: named.value_or("rehearse_every_s", rehearse_every_s, 168 * 3600),
+    };
+    // An empty mask would name the defaults.
+    if named.is_empty() {
+        let targets = context
+            .call("list backup targets", GetBackupSettingsRequest {})
+            .await?
+            .targets;
+        if let Some(watched) = targets
+            .into_iter()
+            .find(|it| it.name == args.name && it.watch.is_some())
+        {
+            return context.print_table(&[watched], targets_table);
+        }
+    }
     let request = UpdateBackupTargetRequest {
         name: args.name,
         watch: Some(watch),
+        update_mask: Some(named.into()),
         ..UpdateBackupTargetRequest::default()
     };
     context.print_table(

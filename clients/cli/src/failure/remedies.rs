@@ -108,10 +108,7 @@ fn access_templates(reason: Reason) -> &'static [&'static str] {
             "on a host, create an invitation: plasmavmc user add NAME",
             "then here: plasmavmc login INVITATION",
         ],
-        Reason::PortNotGranted => &[
-            "an admin can grant it: plasmavmc user set NAME --role ROLE --only KEY=VALUE --ports PORTS, with all other \
-             limits that 'plasmavmc user list' shows",
-        ],
+        Reason::PortNotGranted => &["an admin can grant it: plasmavmc user set NAME --ports PORTS"],
         Reason::LoginOfHost => &[
             "as root on the new host: plasmavmc cluster join INVITATION",
             "to invite a user: plasmavmc user add NAME",

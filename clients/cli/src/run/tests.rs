@@ -438,15 +438,11 @@ async fn nothing_at_all_teaches_the_first_steps() {
 }
 
 #[test]
-fn an_incomplete_user_set_says_that_the_other_limits_must_be_repeated() {
-    for (verb, has_tip) in [("set", true), ("add", false)] {
-        let line = ["plasmavmc", "user", verb, "con", "--max-vcpus", "4"].map(OsString::from);
-        let Err(error) = parse_command_line(&line) else {
-            panic!("user {verb} was accepted");
-        };
-        let text = error.to_string();
-        assert_eq!(text.contains("leave out are removed"), has_tip, "{text}");
-    }
+fn a_quota_is_removed_by_none_and_not_by_zero() {
+    let is_accepted = |line: &str| parse_command_line(&Vec::from_iter(line.split(' ').map(OsString::from))).is_ok();
+    assert!(is_accepted("plasmavmc user set con --max-vcpus none"));
+    assert!(!is_accepted("plasmavmc user set con --max-vcpus 0"));
+    assert!(!is_accepted("plasmavmc user set con --max-vcpus 4 --no-limits"));
 }
 
 #[test]

@@ -151,7 +151,7 @@ function NewUser({ done }: { done: () => void }) {
 function EditUser({ user, done }: { user: User; done: () => void }) {
   const form = useForm(accessValues(user));
   const send = (access: Access) =>
-    api.users.updateUser({ name: user.name, ...accessFrom(user.name, access) }).then(done);
+    api.users.updateUser({ name: user.name, removeLimits: true, ...accessFrom(user.name, access) }).then(done);
   return (
     <FormDialog title={`Role and limits of ${user.name}`} form={form} action="Save" send={send}>
       <p>If the role or the label changes, the user has to log in again.</p>

@@ -159,6 +159,7 @@ async fn verdicts(ports: &[ClientPortFixture; 2], route: &Route, tokens: &[Strin
     });
     let json: &[u8] = match route.rule.body {
         "" | "*" | "data" => b"",
+        "oidc" => br#"{"issuer": "-"}"#,
         _ => br#"{"name": "-"}"#,
     };
     let line = format!("{} {path}", route.rule.verb);

@@ -1,6 +1,6 @@
 // Dialogs for a second site: take over, rehearse, hand over, reclaim and watch.
 import type { MessageInitShape } from '@bufbuild/protobuf';
-import { api } from '../../api';
+import { api, maskOf } from '../../api';
 import { now } from '../../cluster';
 import { age, time, words } from '../../format';
 import type { BackupState, BackupTarget, TakeOverOptionsSchema, TakeOverPlan, TakeOverVm } from '../../gen/backup_pb';
@@ -169,10 +169,8 @@ export function Watch({ target: { name, watch } }: { target: BackupTarget }) {
   const form = useForm({ max_age_s: `${maxAgeS / 60n}`, rehearse_every_s: `${rehearseEveryS}` });
   function send({ max_age_s: minutes, rehearse_every_s: seconds }: typeof form.values) {
     Mistakes.check({ max_age_s: wrongNumber(minutes, 1_000_000) });
-    return api.backups.updateBackupTarget({
-      name,
-      watch: { maxAgeS: BigInt(minutes) * 60n, rehearseEveryS: BigInt(seconds) },
-    });
+    const next = { maxAgeS: BigInt(minutes) * 60n, rehearseEveryS: BigInt(seconds) };
+    return api.backups.updateBackupTarget({ name, watch: next, updateMask: maskOf(next) });
   }
   return (
     <FormDialog title={`Watch ${name}`} form={form} action="Save" send={send}>

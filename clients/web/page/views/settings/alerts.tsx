@@ -1,5 +1,5 @@
 import { Bell } from 'lucide';
-import { api } from '../../api';
+import { api, maskOf } from '../../api';
 import { lines } from '../../format';
 import type { Alerts } from '../../gen/alert_pb';
 import { Field, Form, Mistakes, useForm } from '../../parts/form';
@@ -36,13 +36,15 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
     to: to.join('\n'),
   };
   const form = useForm(stored, (path) => path.replace('mail.', ''));
-  async function send({ webhook, ntfy, heartbeat, to, ...mail }: typeof stored) {
+  async function send({ webhook, ntfy, heartbeat, to, password, ...account }: typeof stored) {
     // The server does not show a whole address, so one is sent only if it was replaced.
     const urls = Object.entries({ webhook, ntfy, heartbeat }).filter(([name, url]) => url !== stored[name as 'ntfy']);
     Mistakes.check(Object.fromEntries(urls.map(([name, url]) => [name, url.includes('…') && 'Enter the full URL.'])));
+    const mail = { ...account, password: password || undefined, to: lines(to) };
     const set = await api.alerts.setAlerts({
       ...Object.fromEntries(urls.map(([name, url]) => [name, url.trim()])),
-      mail: { ...mail, to: lines(to) },
+      mail,
+      updateMask: maskOf(mail),
     });
     done();
     if (!set.webhook && !set.mail && !set.ntfy && !set.heartbeat) return 'Saved. No alert destination is configured.';

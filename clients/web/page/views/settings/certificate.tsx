@@ -1,7 +1,7 @@
 // The certificate that the hosts show to browsers.
 import { useSignal } from '@preact/signals';
 import { Lock, RefreshCw, Trash2, Upload } from 'lucide';
-import { api } from '../../api';
+import { api, maskOf } from '../../api';
 import { hosts } from '../../cluster';
 import { lines, time } from '../../format';
 import { type AcmeSettings, AcmeSettings_Challenge as Challenge } from '../../gen/certificate_pb';
@@ -41,7 +41,7 @@ function Acme({ known, done }: { known?: AcmeSettings; done: () => void }) {
       directoryUrl: values.directory_url.trim(),
       httpPort: Number(values.http_port),
     };
-    await api.certificate.setCertificate({ acme, acceptTerms: true }).then(done);
+    await api.certificate.setCertificate({ acme, acceptTerms: true, updateMask: maskOf(acme) }).then(done);
   }
   return (
     <FormDialog title="Order a certificate (ACME)" form={form} action="Order" send={send}>

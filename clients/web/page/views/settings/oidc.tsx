@@ -1,5 +1,5 @@
 import { LogIn } from 'lucide';
-import { api } from '../../api';
+import { api, maskOf } from '../../api';
 import { lines } from '../../format';
 import type { Oidc } from '../../gen/user_pb';
 import { Field, Form, useForm } from '../../parts/form';
@@ -33,16 +33,17 @@ function OidcForm({ settings, done }: { settings: Oidc; done: () => void }) {
     groups_claim: settings.groupsClaim,
   });
   async function send(values: typeof form.values) {
-    const { issuer } = await api.users.setOidc({
+    const oidc = {
       issuer: values.issuer.trim(),
       clientId: values.client_id.trim(),
-      clientSecret: values.client_secret,
+      clientSecret: values.client_secret || undefined,
       adminGroups: lines(values.admin_groups),
       operatorGroups: lines(values.operator_groups),
       viewerGroups: lines(values.viewer_groups),
       nameClaim: values.name_claim.trim(),
       groupsClaim: values.groups_claim.trim(),
-    });
+    };
+    const { issuer } = await api.users.setOidc({ oidc, updateMask: maskOf(oidc) });
     done();
     return issuer ? 'Saved. The login page now offers single sign-on.' : 'Single sign-on is off.';
   }
