@@ -92,7 +92,7 @@ reasons! {
         TargetExists, TargetFails, TargetInUse, TargetUnreachable, TooManySnapshots, UndoExists, UnknownName,
         UpgradeFailed, VmConflict, VmCouldNotStart, VmDeleted, VmExists, VmFailed, VmMigrating, VmNotRunning, VmPaused,
         VmRestoring, VmRunning, VmStopping, VmTransferred, VmUnknown, VolumeNotDeletable, Witness, WitnessCannotInit,
-        WouldBeUnprotected, WouldDiscard, WrongChecksum, WrongKey,
+        WouldBeUnprotected, WouldDiscard, WouldExpireBackups, WrongChecksum, WrongKey,
     ]
     Aborted => [
         AgentBusy, ClientGone, ClusterChangeInProgress, Contended, DisksBusy, FellBehind, FileIncomplete, HostChanged,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   submit      stores an operation for the host that has the disks
-//!   targets     targets and plans
+//!   targets     adds and changes targets
+//!   plans       creates and changes plans
 //!   service     the calls about backups
 //!   restore     what a restore creates or replaces
 //!   settings    the cluster's own state in each backup
@@ -11,6 +12,7 @@
 //! ```
 //! Must never: stop a VM before everything that could refuse has been checked.
 
+pub mod plans;
 pub mod restore;
 pub mod service;
 pub mod settings;

@@ -28,7 +28,7 @@ use tonic::{Request, Response};
 
 use super::submit::{submit, submit_for_vm};
 use super::take_over::TakeOver;
-use super::{parse_name, restore, targets};
+use super::{parse_name, plans, restore, targets};
 use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
 use crate::workflow_call::{WorkflowCall, select_vms};
@@ -209,9 +209,11 @@ impl BackupService for Api {
         to_rpc_result(submit(&backend, &IdempotencyKey::new("", "", &())?, choose).await)
     }
 
-    async fn set_backup_plan(&self, request: Request<api::BackupPlan>) -> RpcResult<BackupSettings> {
-        self.change_backup_settings(|view| targets::set_plan(view, request.get_ref()))
-            .await
+    async fn set_backup_plan(
+        &self,
+        request: Request<api::SetBackupPlanRequest>,
+    ) -> RpcResult<api::SetBackupPlanResponse> {
+        to_rpc_result(plans::set(&*self.member()?.local, &self.backend(&request)?, request.get_ref()).await)
     }
 
     async fn delete_backup_plan(&self, request: Request<DeleteBackupPlanRequest>) -> RpcResult<BackupSettings> {

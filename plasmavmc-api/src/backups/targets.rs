@@ -1,6 +1,5 @@
-//! Adds backup targets, sets plans, and shows both.
+//! Adds, changes and shows backup targets.
 
-use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
 
@@ -12,15 +11,13 @@ use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
 use plasmavmc_proto::node::OpenRepositoryRequest;
-use plasmavmc_store::clock::{utc_offset_s, wall_ms};
-use plasmavmc_store::{Entry, Key, Transaction, peers};
-use plasmavmc_types::{
-    Address, BackupPlan, BackupTarget, LabelKey, LabelValue, Reason, Repository, Retention, ShortName, TargetWatch,
-    Validator, VmId, VmName,
-};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Entry, Transaction, peers};
+use plasmavmc_types::{Address, BackupTarget, Reason, Repository, ShortName, TargetWatch};
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::parse_name;
+use super::plans::{MIN_INTERVAL_S, plan_to_api};
 use crate::update_mask::{Update, maskable, paths};
 use crate::{ApiError, Backend, LocalHost, Member};
 
@@ -28,12 +25,8 @@ maskable!(api::BackupWatch: max_age_s rehearse_every_s);
 
 /// 190 bits.
 const KEY_LENGTH: usize = 32;
-/// Even a backup without changes takes seconds.
-const MIN_INTERVAL_S: u64 = 60;
-const MAX_CONCURRENCY: u32 = 16;
 /// Leaves time to answer a client with the default timeout.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
-const UTC: &str = "UTC";
 
 pub fn repository(backend: &Backend, target: &str) -> Result<Repository, ApiError> {
     Ok(backend.read_view(|view| find_target(view, target))?.1.repository)
@@ -59,30 +52,6 @@ pub fn target_to_api(view: &ClusterView, name: &ShortName, target: &BackupTarget
 }
 
 pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
-    let plan = |(name, plan): (&ShortName, &BackupPlan)| api::BackupPlan {
-        name: name.to_string(),
-        target: plan.target.to_string(),
-        vms: backups::plan_vm_names(view, plan)
-            .iter()
-            .map(ToString::to_string)
-            .collect(),
-        labels: plan
-            .labels
-            .iter()
-            .map(|(key, value)| (key.to_string(), value.to_string()))
-            .collect(),
-        every_s: plan.every_s.get(),
-        at_s: plan.at_s,
-        time_zone: plan.time_zone.clone().unwrap_or_else(|| UTC.to_owned()),
-        keep_last: plan.keep.last,
-        keep_hourly: plan.keep.hourly,
-        keep_daily: plan.keep.daily,
-        keep_weekly: plan.keep.weekly,
-        keep_monthly: plan.keep.monthly,
-        keep_yearly: plan.keep.yearly,
-        test_every_s: plan.test_every_s.map_or(0, NonZeroU64::get),
-        parallel: plan.parallel.get(),
-    };
     BackupSettings {
         targets: view
             .backup_targets
@@ -92,7 +61,7 @@ pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
         plans: view
             .backup_plans
             .iter()
-            .map(|(name, stored)| plan((name, &stored.value)))
+            .map(|(name, stored)| plan_to_api(view, name, &stored.value))
             .collect(),
     }
 }
@@ -290,87 +259,4 @@ async fn check_other_hosts(member: &Member, repository: &Repository, was_created
         message = format!("{message}. Before you try again, delete the empty repository at {url} ({error})");
     }
     Err(rejection(Reason::TargetUnreachable, message).into())
-}
-
-pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Transaction, ApiError> {
-    let (name, (target, _)) = (
-        parse_name("name", &requested.name)?,
-        find_target(view, &requested.target)?,
-    );
-    let mut checks = Validator::new("backup plan");
-    let vm_ids = find_vms(view, &requested.vms, &mut checks);
-    let time_zone = Some(requested.time_zone.clone()).filter(|zone| !zone.is_empty() && zone != UTC);
-    checks.require(
-        time_zone.as_deref().is_none_or(|zone| utc_offset_s(zone).is_some()),
-        "time_zone",
-        || {
-            format!(
-                "must be a time zone such as Europe/Berlin, not {:?}",
-                requested.time_zone
-            )
-        },
-    );
-    let label = |(key, value): (&String, &String)| {
-        LabelKey::new(key.as_str()).and_then(|key| Ok((key, LabelValue::new(value.as_str())?)))
-    };
-    let labels = checks.ok_or_record("labels", requested.labels.iter().map(label).collect());
-    let keep = Retention {
-        last: requested.keep_last,
-        hourly: requested.keep_hourly,
-        daily: requested.keep_daily,
-        weekly: requested.keep_weekly,
-        monthly: requested.keep_monthly,
-        yearly: requested.keep_yearly,
-    };
-    if requested.every_s < MIN_INTERVAL_S {
-        checks.reject(
-            "every_s",
-            format!("must be at least one minute, not {} s", requested.every_s),
-        );
-    }
-    if keep == Retention::default() {
-        checks.reject("keep_last", "or another retention count must be greater than 0");
-    }
-    if requested.parallel > MAX_CONCURRENCY {
-        checks.reject("parallel", format!("must be at most {MAX_CONCURRENCY}"));
-    }
-    let plan = checks.into_result(BackupPlan {
-        target: target.clone(),
-        vms: vm_ids.keys().cloned().collect(),
-        vm_ids,
-        renamed_ids: Vec::new(),
-        time_zone,
-        created_at_ms: view
-            .backup_plans
-            .get(&name)
-            .map_or(Some(wall_ms()), |existing| existing.value.created_at_ms),
-        labels: labels.unwrap_or_default(),
-        every_s: NonZeroU64::new(requested.every_s).unwrap_or(NonZeroU64::MIN),
-        at_s: requested.at_s,
-        keep,
-        test_every_s: NonZeroU64::new(requested.test_every_s),
-        parallel: NonZeroU32::new(requested.parallel).unwrap_or(NonZeroU32::MIN),
-    })?;
-    let keys = [Key::BackupPlan(name.clone()), Key::BackupTarget(target)].into_iter();
-    let write = keys.fold(Transaction::new(), |write, key| {
-        write.expect(key.clone(), view.revision_of(&key))
-    });
-    Ok(write.put(Entry::BackupPlan(name, plan)))
-}
-
-fn find_vms(view: &ClusterView, names: &[String], checks: &mut Validator) -> BTreeMap<VmName, VmId> {
-    let mut found = BTreeMap::new();
-    for (index, text) in names.iter().enumerate() {
-        match VmName::new(text.as_str())
-            .ok()
-            .and_then(|name| view.names.get_key_value(&name))
-        {
-            Some((name, vm)) => drop(found.insert(name.clone(), vm.value)),
-            None => checks.reject(
-                format!("vms[{index}]"),
-                format!("refers to VM {text}, which does not exist"),
-            ),
-        }
-    }
-    found
 }

@@ -8,7 +8,7 @@ use plasmavmc_types::{Backup, BackupManifest, BackupTarget, DiskTask, Repository
 use super::networks::{plugged, private};
 use super::*;
 use crate::backups::restore::VmRestore;
-use crate::backups::{settings, targets};
+use crate::backups::{plans, settings};
 use crate::networks::create as create_network;
 
 fn with_target() -> ClusterView {
@@ -29,19 +29,111 @@ fn with_target() -> ClusterView {
     view
 }
 
-fn plan(every_s: u64) -> api::BackupPlan {
-    api::BackupPlan {
+/// A request that names these fields of the plan `often`.
+fn plan_change(fields: &[&str], edit: impl FnOnce(&mut api::BackupPlan)) -> api::SetBackupPlanRequest {
+    let mut plan = api::BackupPlan {
         name: "often".to_owned(),
-        every_s,
+        every_s: 60,
         keep_last: 1,
         ..Default::default()
+    };
+    edit(&mut plan);
+    let paths = fields.iter().map(ToString::to_string).collect();
+    api::SetBackupPlanRequest {
+        plan: Some(plan),
+        update_mask: Some(prost_types::FieldMask { paths }),
+        expire_backups: false,
     }
+}
+
+fn set_plan(view: &mut ClusterView, request: &api::SetBackupPlanRequest) -> api::SetBackupPlanResponse {
+    let (write, response) = plans::decide(view, request, None).unwrap();
+    let revision = view.revision + 10;
+    assert!(write.apply_to(view, revision));
+    response
 }
 
 #[test]
 fn a_plan_runs_at_most_once_a_minute() {
-    check_fields(targets::set_plan(&with_target(), &plan(59)), &["every_s"]);
-    drop(targets::set_plan(&with_target(), &plan(60)).unwrap());
+    let request = plan_change(&[], |plan| plan.every_s = 59);
+    check_fields(plans::decide(&with_target(), &request, None), &["every_s"]);
+    set_plan(&mut with_target(), &plan_change(&[], |_| ()));
+}
+
+#[test]
+fn a_change_of_a_plan_keeps_what_it_does_not_name() {
+    let mut view = with_target();
+    let first = plan_change(&["at_s"], |plan| {
+        plan.at_s = 12_600;
+        plan.keep_daily = 14;
+        plan.labels = [("env".to_owned(), "prod".to_owned())].into();
+    });
+    let first = set_plan(&mut view, &first);
+    assert!(first.warning.contains("matches no VM"), "{first:?}");
+    let mut expected = first.plan.unwrap();
+    assert_eq!(expected.keep_daily, 14);
+
+    // The VM that the plan names was deleted.
+    let stored = view.backup_plans.values_mut().next().unwrap();
+    stored.value.vms = vec!["gone".parse().unwrap()];
+    expected.vms = vec!["gone".to_owned()];
+    expected.keep_weekly = 5;
+    let weekly = plan_change(&["keep_weekly"], |plan| plan.keep_weekly = 5);
+    assert_eq!(set_plan(&mut view, &weekly).plan.unwrap(), expected);
+
+    expected.vms.clear();
+    expected.labels.clear();
+    let all_vms = plan_change(&["vms", "labels"], |_| ());
+    assert_eq!(set_plan(&mut view, &all_vms).plan.unwrap(), expected);
+}
+
+#[test]
+fn a_shorter_retention_says_what_it_costs_and_needs_consent() {
+    let mut view = with_target();
+    view.put(samples::vm_record(1).into(), 1);
+    set_plan(&mut view, &plan_change(&[], |plan| plan.keep_daily = 14));
+    let of_day = |(day, plan): (u64, &str)| Backup {
+        id: day.to_string(),
+        vm: samples::vm_id(1),
+        name: String::new(),
+        plan: plan.to_owned(),
+        consistency: String::new(),
+        // In July, far from any change of the clocks.
+        created_at_ms: (20_270 + day) * 86_400_000,
+        data_bytes: 0,
+        added_bytes: 0,
+        author: None,
+        claim: None,
+        received_at_ms: None,
+    };
+    let backups: Vec<Backup> = (0..10)
+        .flat_map(|day| [(day, "often"), (day, "")])
+        .map(of_day)
+        .collect();
+    let decide = |keep_daily, expire_backups, listed| {
+        let request = api::SetBackupPlanRequest {
+            expire_backups,
+            ..plan_change(&["keep_daily"], |plan| plan.keep_daily = keep_daily)
+        };
+        plans::decide(&view, &request, Some(&(samples::short_name("nas"), listed)))
+    };
+    let code = Code::FailedPrecondition;
+    let reason = "WOULD_EXPIRE_BACKUPS";
+    check(
+        decide(7, false, Ok(backups.clone())),
+        code,
+        reason,
+        "deletes 3 of its backups",
+    );
+    check(
+        decide(7, false, Err("no answer".to_owned())),
+        code,
+        reason,
+        "cannot be counted",
+    );
+    assert!(decide(7, true, Ok(backups.clone())).is_ok());
+    assert!(decide(10, false, Ok(backups)).is_ok());
+    assert!(decide(15, false, Err("no answer".to_owned())).is_ok());
 }
 
 /// A cluster with the network `inner`, and maybe a VM in it.

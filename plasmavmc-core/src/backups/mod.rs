@@ -5,6 +5,7 @@ pub mod faults;
 pub mod live_restore;
 pub mod rehearsal;
 pub mod restored;
+pub mod retention;
 pub mod schedule;
 pub mod take_over;
 pub mod targets;
@@ -365,9 +366,13 @@ fn selector_problem(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
     {
         return Some(format!("refers to VM {missing}, which does not exist"));
     }
-    let is_covered = |record: &VmRecord| has_data_to_back_up(record) && plan.covers_vm(record.id(), record.spec());
     let selects = !plan.vms.is_empty() || !plan.labels.is_empty();
-    (selects && !view.vm_records().any(is_covered)).then(|| "matches no VM with a disk".to_owned())
+    (selects && !matches_any_vm(view, plan)).then(|| "matches no VM with a disk".to_owned())
+}
+
+pub fn matches_any_vm(view: &ClusterView, plan: &BackupPlan) -> bool {
+    let is_covered = |record: &VmRecord| has_data_to_back_up(record) && plan.covers_vm(record.id(), record.spec());
+    view.vm_records().any(is_covered)
 }
 
 /// Uses only the age of the last backup, so it also catches unforeseen causes.

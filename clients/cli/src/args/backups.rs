@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use plasmavmc_types::Retention;
 
 use super::WaitArgs;
 use crate::parse::{parse_duration, parse_label, parse_size_mb, parse_vm};
@@ -494,11 +493,13 @@ pub enum TargetCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum PlanCommand {
-    /// Create or replace a backup plan. VMs without a backup are backed up immediately
+    /// Create or change a backup plan. VMs without a backup are backed up immediately
+    ///
+    /// The defaults apply to a new plan. In an existing one, what you do not specify stays as it is.
     #[command(
         after_help = "Examples:\n  plasmavmc backup plan set nightly\n  plasmavmc backup plan set often --label env=prod --every 5m --keep-last 12"
     )]
-    Set(PlanArgs),
+    Set(Box<PlanArgs>),
     /// List backup plans
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc backup plan list")]
     List,
@@ -525,42 +526,48 @@ pub struct PlanArgs {
     /// Only VMs with this label (repeatable; all must match)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Interval between backups; at least 1m. Below 15m, the guests' file systems are not frozen
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
-    pub every: Duration,
-    /// Time of day that the schedule is aligned to
-    #[arg(long, value_name = "HH:MM", default_value = "02:00", value_parser = parse_time_of_day)]
-    pub at: u64,
+    /// Remove the plan's VM names and labels, except those that you specify now
+    #[arg(long)]
+    pub all_vms: bool,
+    /// Interval between backups; at least 1m. Below 15m, the guests' file systems are not frozen [default: 24h]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub every: Option<Duration>,
+    /// Time of day that the schedule is aligned to [default: 02:00]
+    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
+    pub at: Option<u64>,
     /// Time zone for --at, such as Europe/Berlin [default: the local time zone]
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
-    /// Number of most recent backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.last)]
-    pub keep_last: u32,
+    /// Number of most recent backups to keep per VM [default: 3]
+    #[arg(long, value_name = "N")]
+    pub keep_last: Option<u32>,
     /// Number of hourly backups to keep per VM [default: 24 if the interval is at most 1h, otherwise 0]
     #[arg(long, value_name = "N")]
     pub keep_hourly: Option<u32>,
-    /// Number of daily backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.daily)]
-    pub keep_daily: u32,
-    /// Number of weekly backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.weekly)]
-    pub keep_weekly: u32,
-    /// Number of monthly backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.monthly)]
-    pub keep_monthly: u32,
-    /// Number of yearly backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.yearly)]
-    pub keep_yearly: u32,
-    /// Interval between restore tests, which boot each VM's latest backup
-    #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration)]
-    pub test_every: Duration,
+    /// Number of daily backups to keep per VM [default: 7]
+    #[arg(long, value_name = "N")]
+    pub keep_daily: Option<u32>,
+    /// Number of weekly backups to keep per VM [default: 4]
+    #[arg(long, value_name = "N")]
+    pub keep_weekly: Option<u32>,
+    /// Number of monthly backups to keep per VM [default: 6]
+    #[arg(long, value_name = "N")]
+    pub keep_monthly: Option<u32>,
+    /// Number of yearly backups to keep per VM [default: 0]
+    #[arg(long, value_name = "N")]
+    pub keep_yearly: Option<u32>,
+    /// Interval between restore tests, which boot each VM's latest backup [default: 168h]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub test_every: Option<Duration>,
     /// Disable restore tests
     #[arg(long, conflicts_with = "test_every")]
     pub no_test: bool,
-    /// Number of VMs that each host backs up in parallel
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    pub parallel: u32,
+    /// Number of VMs that each host backs up to the target in parallel. First backups count separately [default: 1]
+    #[arg(long, value_name = "N")]
+    pub parallel: Option<u32>,
+    /// Accept that a shorter retention deletes backups. Without a terminal, it is refused otherwise
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 /// Seconds since midnight.

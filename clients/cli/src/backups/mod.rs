@@ -1,28 +1,28 @@
 //! `plasmavmc backup`.
 
 mod files;
+mod plans;
 mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use jiff::tz::TimeZone;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
-    AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupPlan, BackupState, CheckBackupTargetRequest,
-    ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
-    GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
-    RestoreBackupRequest, StartVmRequest, TestBackupRequest, UpdateBackupTargetRequest, VmBackup,
+    AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupState, CheckBackupTargetRequest,
+    ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupRequest, GetBackupSettingsRequest,
+    ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest, RestoreBackupRequest,
+    StartVmRequest, TestBackupRequest, UpdateBackupTargetRequest, VmBackup,
 };
 use plasmavmc_types::{Reason, Temporary};
 
 use crate::args::{
-    BackupCommand, BackupSelector, BootMilestone, PlanArgs, PlanCommand, RepositoryAccessArgs, RestoreArgs, SftpArgs,
-    TargetCommand, UpdateTargetArgs, WaitArgs,
+    BackupCommand, BackupSelector, BootMilestone, RepositoryAccessArgs, RestoreArgs, SftpArgs, TargetCommand,
+    UpdateTargetArgs, WaitArgs,
 };
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure, operation_subject};
-use crate::show::{age, backup_states_table, backups_table, now_ms, plans_table, short_id, targets_table};
+use crate::show::{age, backup_states_table, backups_table, now_ms, short_id, targets_table};
 use crate::vms::{confirm, fetch_vm, read_text, snapshots, wait_for_milestone};
 use crate::{password, progress};
 
@@ -30,7 +30,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
     let (client, screen) = (&context.client, &context.screen);
     match command {
         BackupCommand::Target(command) => run_target_command(context, command).await,
-        BackupCommand::Plan(command) => run_plan_command(context, command).await,
+        BackupCommand::Plan(command) => plans::run(context, command).await,
         BackupCommand::Status => {
             let states = fetch_backup_states(context).await?;
             screen.print_list(&states, || backup_states_table(&states, screen.colours, now_ms()))
@@ -393,42 +393,4 @@ async fn run_target_command(context: &Context, command: TargetCommand) -> Result
         }
     }
     Ok(())
-}
-
-fn plan_from_args(args: PlanArgs) -> BackupPlan {
-    BackupPlan {
-        name: args.name,
-        target: args.target.target,
-        vms: args.vms,
-        labels: args.labels.into_iter().collect(),
-        every_s: args.every.as_secs(),
-        at_s: args.at,
-        time_zone: args
-            .time_zone
-            .unwrap_or_else(|| TimeZone::system().iana_name().unwrap_or_default().to_owned()),
-        keep_last: args.keep_last,
-        keep_hourly: args
-            .keep_hourly
-            .unwrap_or(if args.every.as_secs() <= 3600 { 24 } else { 0 }),
-        keep_daily: args.keep_daily,
-        keep_weekly: args.keep_weekly,
-        keep_monthly: args.keep_monthly,
-        keep_yearly: args.keep_yearly,
-        test_every_s: if args.no_test { 0 } else { args.test_every.as_secs() },
-        parallel: args.parallel,
-    }
-}
-
-async fn run_plan_command(context: &Context, command: PlanCommand) -> Result<(), Failure> {
-    let client = &context.client;
-    let settings = match command {
-        PlanCommand::Set(args) => client.call("set the backup plan", plan_from_args(args)).await?,
-        PlanCommand::List => client.call("list backup plans", GetBackupSettingsRequest {}).await?,
-        PlanCommand::Delete { name } => {
-            client
-                .call("delete the backup plan", DeleteBackupPlanRequest { name })
-                .await?
-        }
-    };
-    context.print_table(&settings.plans, plans_table)
 }

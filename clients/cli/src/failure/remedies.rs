@@ -79,6 +79,7 @@ fn disk_templates(reason: Reason) -> &'static [&'static str] {
             "to get them back: plasmavmc vm snapshot revert {vm} undo",
         ],
         Reason::WouldDiscard => &["to accept that, add --discard-undo"],
+        Reason::WouldExpireBackups => &["to accept that, add --yes"],
         Reason::WouldBeUnprotected => &[
             "to back it up: plasmavmc backup create {vm}",
             "to move the disks, add --allow-unprotected",

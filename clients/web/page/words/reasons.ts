@@ -184,7 +184,7 @@ const WORDS: Record<string, string> = {
   ZONE_NOT_FOUND: 'No host is in this zone.',
   POOL_UNUSABLE: 'No host can use this storage. The details say why.',
   WOULD_BE_UNPROTECTED: 'Nothing has been moved. %',
-  WOULD_DISCARD: '%',
+  'WOULD_DISCARD WOULD_EXPIRE_BACKUPS': '%',
   WRONG_CHECKSUM: 'The file does not match its checksum, and was discarded. Check the address and the checksum.',
   WRONG_KEY:
     'The encryption key is missing or incorrect. A location that already holds backups needs its original key.',

@@ -1,10 +1,10 @@
 // Dialogs for backup targets and plans.
-import { api } from '../../api';
+import { api, maskOf } from '../../api';
 import { findRow, rows } from '../../cluster';
 import { count, some, words } from '../../format';
 import type { BackupPlan, BackupTarget } from '../../gen/backup_pb';
 import { announce, attempt } from '../../notices';
-import { FormDialog, open } from '../../parts/dialog';
+import { FormDialog, confirm, open } from '../../parts/dialog';
 import {
   Check,
   Field,
@@ -19,7 +19,7 @@ import {
 import { Button, Copy } from '../../parts/show';
 import { go } from '../../route';
 import { saveFile } from '../../transfer';
-import { PageError } from '../../words';
+import { PageError, explain, reasonOf, sentence } from '../../words';
 import { LABELS_HINT, parseLabels, wrongLabels, wrongName } from '../vm/fields';
 
 const [HOUR_S, DAY_S] = [3600, 86_400];
@@ -275,7 +275,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
       labels: wrongLabels(values.labels),
       ...Object.fromEntries(KEPT.map((name) => [name, wrongNumber(values[name], 10_000)])),
     });
-    await api.backups.setBackupPlan({
+    const next = {
       name: values.name,
       target: values.target,
       vms: words(values.vms),
@@ -284,10 +284,16 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
       atS: BigInt(Number(hours) * HOUR_S + Number(minutes) * 60),
       timeZone: values.time_zone.trim(),
       testEveryS: BigInt(values.test_every_s),
-      parallel: plan?.parallel,
       ...Object.fromEntries(KEPT.map((name) => [name, Number(values[name])])),
+    };
+    async function save(expireBackups: boolean) {
+      const { warning } = await api.backups.setBackupPlan({ plan: next, updateMask: maskOf(next), expireBackups });
+      announce(`Backup plan ${values.name} is saved.${warning && ` ${sentence(warning)}`}`);
+    }
+    await save(false).catch((error) => {
+      if (reasonOf(error) !== 'WOULD_EXPIRE_BACKUPS') throw error;
+      confirm('Keep fewer backups?', explain(error).text, 'Save and delete them', () => save(true));
     });
-    announce(`Backup plan ${values.name} is saved.`);
   }
   return (
     <FormDialog title={plan ? `Backup plan ${plan.name}` : 'New backup plan'} form={form} action="Save" send={send}>

@@ -84,6 +84,33 @@ open(sys.argv[1], "wb").write(data)'"#;
     });
 }
 
+#[test]
+fn commands_that_set_something_change_only_what_they_name() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let steps = r#"plasmavmc backup target add nas $LAB/nas
+            says 'matches no VM' plasmavmc backup plan set nightly --at 03:30 --keep-daily 14 --label env=prod
+            plan() { plasmavmc backup plan set nightly "$@" -o json | tr -d ' \n"'; }
+            says 'env:prod.*at_s:12600.*keep_daily:14,keep_weekly:5' plan --keep-weekly 5
+            [[ $(plan --all-vms --keep-daily 13) != *prod* ]]
+            mv nas away; refuses 'cannot be counted' plasmavmc backup plan set nightly --keep-daily 1
+            says 'cannot be counted' plasmavmc backup plan set nightly --keep-daily 1 --yes; mv away nas
+
+            watch() { plasmavmc backup target watch nas "$@" -o json | tr -d ' \n"'; }
+            watch --no-rehearsals; watch --max-age 1h; says 'max_age_s:3600(}|,rehearse_every_s:0)' watch
+            [[ $(watch --off) != *max_age_s* ]]
+
+            user() { plasmavmc user set bob "$@" -o json | tr -d ' \n"'; }
+            plasmavmc user add bob --role operator --only owner=bob --max-vms 3 --ports 80
+            says 'value:bob,max_vms:3,.*ports:80' user --role viewer
+            [[ $(user --max-vms none) != *max_vms:3* && $(user --no-limits) != *owner* ]]
+
+            plasmavmc alert mail smtp://127.0.0.1:1 --from vms@example.org --to me@example.org
+            says 'to you@example.org, via smtp://127' plasmavmc alert mail --to you@example.org
+            says 'mail +off' plasmavmc alert mail off"#;
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
 mod slow {
     use super::*;
 
@@ -165,6 +192,13 @@ mod slow {
         planned=$(ls nas/snapshots); plasmavmc backup create web; plasmavmc backup create web
         plasmavmc backup delete $(ls -t nas/snapshots | head -1)
         soon test ! -e nas/snapshots/$planned; [[ $(ls nas/snapshots | wc -l) == 2 ]]
+
+        # A shorter retention costs as many backups as the command has said.
+        again() { plasmavmc backup create web; plasmavmc backup delete $(ls -t nas/snapshots | head -1); }
+        has_backups() { [[ $(ls nas/snapshots | wc -l) == $1 && $(plasmavmc op list) != *backup* ]]; }
+        plasmavmc backup plan set nightly --keep-last 3 --no-test; soon has_backups 2; again; soon has_backups 3
+        refuses 'deletes 1 of its backups' plasmavmc backup plan set nightly --keep-last 1
+        plasmavmc backup plan set nightly --keep-last 1 --yes; again; soon has_backups 2
 
         plasmavmc backup plan delete nightly; plasmavmc vm stop web --force; rm $POOL/tpm.*/tpm*
         plasmavmc backup restore web; ls $POOL/tpm.*/tpm2*
