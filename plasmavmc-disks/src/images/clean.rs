@@ -58,7 +58,7 @@ impl ImageManager {
             }
             let _naming = self.publish_lock.lock().await;
             // None is removed if this host does not know the latest records.
-            let removable = match unused.is_empty() || self.store.catch_up().await.is_err() {
+            let removable = match unused.is_empty() || !self.knows_all_records().await {
                 true => BTreeSet::new(),
                 false => &unused & &self.unused_image_files(),
             };
@@ -74,6 +74,11 @@ impl ImageManager {
                 }
             }
         }
+    }
+
+    /// Updates the cache. A record that it lacks, or cannot read, may need any file.
+    async fn knows_all_records(&self) -> bool {
+        self.store.catch_up().await.is_ok() && self.deps.cache.unreadable_count() == 0
     }
 
     /// Returns when the set of unused images differs from this one.
@@ -138,10 +143,10 @@ impl ImageManager {
         let deleted_at = |vm: VmId| self.deps.cache.read(|view| deleted_at_ms(view, vm));
         for vm in pool_fs::run(directory, |directory| vms_with_files(&directory)).await? {
             // The cache may lack a restore of the VM.
-            if deleted_at(vm).is_none() || self.store.catch_up().await.is_err() {
+            if deleted_at(vm).is_none() || !self.knows_all_records().await {
                 continue;
             }
-            if let Some(at_ms) = deleted_at(vm).filter(|_| self.deps.cache.unreadable_count() == 0) {
+            if let Some(at_ms) = deleted_at(vm) {
                 pool_fs::run(directory, move |directory| remove_deleted_vm(&directory, vm, at_ms)).await?;
             }
         }
@@ -153,7 +158,7 @@ impl ImageManager {
         let is_known = |vm: VmId| self.deps.cache.read(|view| view.vms.contains_key(&vm));
         for vm in pool_fs::run(directory, |directory| vms_with_only_replica_meta(&directory)).await? {
             // The cache may lack a new VM.
-            if !is_known(vm) && self.store.catch_up().await.is_ok() && !is_known(vm) {
+            if !is_known(vm) && self.knows_all_records().await && !is_known(vm) {
                 pool_fs::run(directory, move |directory| remove_replica_meta_in(&directory, vm)).await?;
             }
         }

@@ -251,7 +251,9 @@ impl DiskManager {
                     // After listing the files: an operation is stored before it creates a file.
                     self.sync_cache().await?;
                     let needed = self.with_view(snapshots::needed_tags);
-                    staged.retain(|(_, tag)| !needed.contains(tag));
+                    // A value that cannot be read may name any of them.
+                    let knows_all = self.context.cache.unreadable_count() == 0;
+                    staged.retain(|(_, tag)| knows_all && !needed.contains(tag));
                 }
                 for (path, _) in staged {
                     driver.remove_staged(&path).await?;

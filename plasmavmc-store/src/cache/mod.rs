@@ -306,6 +306,11 @@ impl Cache {
         self.shared.state.read().unreadable.len()
     }
 
+    /// Whether this key has a value that is missing from the view.
+    pub fn is_unreadable(&self, key: &Key) -> bool {
+        self.shared.state.read().unreadable.contains_key(key)
+    }
+
     /// The values that this version cannot read, and why.
     pub fn unreadable_entries(&self) -> Vec<UnreadableEntry> {
         self.shared.state.read().unreadable.values().cloned().collect()

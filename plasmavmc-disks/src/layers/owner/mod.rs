@@ -20,7 +20,7 @@ use plasmavmc_core::snapshots::{needed_tags, scrub};
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{next_tick, wall_ms};
-use plasmavmc_store::task;
+use plasmavmc_store::{Key, task};
 use plasmavmc_types::{OperationId, Task, VmId};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -223,7 +223,12 @@ impl DiskManager {
                 }
             }
             let trigger = self.with_view(|view| self.trigger(view, vm, &PoolSpaces::new()));
-            let Some(role) = trigger.and_then(|it| it.role) else {
+            let role = match self.context.cache.is_unreadable(&Key::Snapshots(vm)) {
+                // No snapshot would seem to need its layers.
+                true => None,
+                false => trigger.and_then(|it| it.role),
+            };
+            let Some(role) = role else {
                 self.release_readers(vm, &mut owner, &mut waiters);
                 monitor = WriteMonitor::default();
                 inbox.wake.notified().await;

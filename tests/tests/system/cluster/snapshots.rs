@@ -172,6 +172,26 @@ mod slow {
     }
 
     #[test]
+    fn a_record_that_cannot_be_read_costs_no_snapshot() {
+        with(NamespaceCluster::build(3), async |cluster| {
+            let prepare = r#"create() { plasmavmc vm create $1 --host h1 --memory 64M --vcpus 1 --agent none --replicas $2 --disk pool=default,size=8M; }
+                create db 2 >&2; create other 1 >&2; soon says 'in sync' plasmavmc vm get db; plasmavmc vm stop db --force >&2
+                for name in one two; do plasmavmc vm snapshot create db $name; done >&2; plasmavmc vm snapshot revert db one >&2
+                plasmavmc vm get db | sed -n 's/^id *//p'"#;
+            let key = format!("/vms/{}/restore-points", run_script(cluster, 0, prepare).await?.trim());
+            let client = cluster.client(0)?;
+            let mut stored = serde_json::Value::Null;
+            client.edit_stored(&key, |value| stored = value.take()).await?;
+            // The end of each operation sweeps the pool.
+            let meanwhile = "for name in one two three; do plasmavmc vm snapshot create other $name; done";
+            run_script(cluster, 0, meanwhile).await?;
+            client.edit_stored(&key, |value| *value = stored).await?;
+            let check = "soon plasmavmc vm snapshot revert db undo; plasmavmc vm snapshot revert db two --discard-undo";
+            run_script(cluster, 0, &format!("SOON_S=20; {check}")).await.map(drop)
+        });
+    }
+
+    #[test]
     fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
         with(
             NamespaceCluster::build_with_pool(3, plasmavmc_tests::lab::hosts::HostDiskKind::Directory),
