@@ -17,6 +17,7 @@
 //!                 the rules of each feature
 //!   health, events, alerts, explain, audit
 //!                 what users are told
+//!   deletions     all that the cluster deletes by itself, and what allows it
 //! ```
 //!
 //! Must never: do I/O, read a clock, draw random numbers, start a thread, iterate in hash order, or know
@@ -33,6 +34,7 @@ pub mod backups;
 pub mod ceph;
 pub mod certificate;
 mod certificate_record;
+pub mod deletions;
 pub mod devices;
 pub mod disk_space;
 pub mod disks;
