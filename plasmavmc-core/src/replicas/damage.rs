@@ -6,6 +6,7 @@
 //!   it has damaged data      it leaves the set, and a resync replaces all its layers
 //!   it may have copied some  it leaves the set, and a resync replaces what was written since the last checkpoint
 //! ```
+//! A host that misses a file of its replica does not wait for a scrub: it reports at once that it cannot be opened.
 //!
 //! Must never: give up a replica unless an online host has another one of the set; take a replica from a guest that
 //! reads it.
@@ -81,8 +82,8 @@ pub(crate) fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             if report.is_unreadable && is_recent && set.scrub_report(*host).is_none() && !set.is_deleted() {
                 let text = format!(
                     "the replica of VM {} on host {} ({}) could not be opened, and was given up: {}. Check the drives of \
-                     that host. Its files there were moved aside. Once the VM is protected, delete them in the list of \
-                     volumes to get their space back",
+                     that host. Disks that were left there were moved aside. Once the VM is protected, delete them in \
+                     the list of volumes to get their space back",
                     view.vm_name(set.vm),
                     view.host_name(*host),
                     describe_disks(view, set.vm, report),

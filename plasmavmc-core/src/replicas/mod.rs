@@ -167,7 +167,7 @@ impl<'a> ReplicaSet<'a> {
         self.scrub_report(host).is_some_and(ScrubReport::has_damage)
     }
 
-    fn is_unreadable(&self, host: HostId) -> bool {
+    pub(crate) fn is_unreadable(&self, host: HostId) -> bool {
         self.scrub_report(host).is_some_and(|report| report.is_unreadable)
     }
 

@@ -212,7 +212,7 @@ fn open_export(input: &ReplicaInput<'_>, local: &Replica, number: ReplicaEpoch) 
     }
     match (input.files == Some(local.id), local.state) {
         (true, _) => Some(ReplicaAction::Export(number)),
-        // The files will come back, or the pool is not mounted.
+        // Its host reports the loss, and the leader gives it up unless it is the last one: see `damage`.
         (false, ReplicaState::InSync) => None,
         // The record must not offer data that is gone.
         (false, _) if !local.is_incomplete => remove_from_record(input),

@@ -27,6 +27,10 @@ pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String)
         .map(name)
         .collect();
     if in_sync.len() >= MIN_REPLICAS {
+        let is_unreadable = |host: &HostId| set.is_member(*host) && set.is_unreadable(*host);
+        if let Some(host) = replicas.keys().copied().find(is_unreadable) {
+            return format!("not protected: the replica on {} cannot be opened", name(host));
+        }
         let damaged: Vec<String> = replicas
             .keys()
             .copied()

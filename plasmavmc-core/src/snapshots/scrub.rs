@@ -1,18 +1,19 @@
 //! When a host verifies its copy of a VM's disks against its checksums, and what users are told about the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    Decision, DiskFormat, DiskTask, HostId, OperationId, Reason, ScrubReport, ShortName, VmId, VmSpec,
+    Decision, DiskFormat, DiskTask, HostId, OperationId, Reason, ScrubReport, ShortName, VmId, VmSpec, Volume,
 };
 
 use super::{disk_operations, edit_restore_points};
 use crate::problem::{BySubject, Cause, Problem};
 use crate::replicas::{ReplicaSet, damage};
+use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::values::REPAIR_DECISION_KIND;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::{Rejection, rejection};
+use crate::vms::lifecycle::{Rejection, check_disks_settled, rejection};
 
 pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
 pub const ACCEPT_REMEDY: &str = "To go on with the damaged data, run a scrub that accepts the damage";
@@ -290,6 +291,41 @@ pub fn give_up_own_replica(set: &ReplicaSet<'_>, why: &str, now_ms: u64) -> Opti
     };
     let noted = super::edit_restore_points(set.view, set.vm, |points| drop(points.scrubs.insert(host, report)))?;
     Some(set.expect_sessions(damage::give_up(set, host, now_ms)?.merge(noted), [host]))
+}
+
+/// The volumes for which the record counts on this host. Empty while their files may be absent for a good reason, and
+/// once their loss is known.
+pub fn expected_volumes(set: &ReplicaSet<'_>, host: HostId) -> BTreeSet<Volume> {
+    let Some((vm, spec)) = set.view.vms.get(&set.vm).zip(set.spec()) else {
+        return BTreeSet::new();
+    };
+    let is_counted_on = set.is_member(host) && !set.is_unreadable(host) && !set.is_deleted();
+    let are_settled = check_disks_settled(vm).is_ok() && super::restore_points(set.view, set.vm).replacing.is_none();
+    match &vm.status {
+        Some(status) if is_counted_on && are_settled => &spec.own_volumes() & &status.value.volumes,
+        _ => BTreeSet::new(),
+    }
+}
+
+/// The step of a host that has found, in a pool that is mounted, that a file of its [`expected_volumes`] is gone. QEMU
+/// may still write to that file, but nothing can open it again. `set` must be from before the host has looked.
+pub fn report_lost_files(set: &ReplicaSet<'_>, host: HostId, why: &str, now_ms: u64) -> Option<Transaction> {
+    if expected_volumes(set, host).is_empty() {
+        return None;
+    }
+    let report = ScrubReport {
+        replica: Some(set.replica(host)?.id),
+        finished_at_ms: now_ms,
+        error: Some(why.to_owned()),
+        is_unreadable: true,
+        is_outdated: false,
+        ..set.scrub_report(host).cloned().unwrap_or_default()
+    };
+    let status = Key::Status(set.vm);
+    let write = edit_restore_points(set.view, set.vm, |points| drop(points.scrubs.insert(host, report)))?
+        .expect(Key::Replicas(set.vm), set.replicas.revision)
+        .expect(status.clone(), set.view.revision_of(&status));
+    Some(set.expect_sessions(write, [host]))
 }
 
 /// The hosts that have a copy of the disks.

@@ -106,7 +106,10 @@ impl DiskManager {
             let respond = || drop(responses.try_send(Ok(SealReplicaResponse {})));
             match disks.prepare_and_commit(requests, respond).await {
                 Ok(()) => respond(),
-                Err(error) => drop(responses.try_send(Err(Status::failed_precondition(error_chain(&error))))),
+                Err(error) => {
+                    disks.request_file_check();
+                    drop(responses.try_send(Err(Status::failed_precondition(error_chain(&error)))));
+                }
             }
         });
         receiver

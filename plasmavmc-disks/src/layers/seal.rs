@@ -116,7 +116,8 @@ impl DiskManager {
         let disks = self.clone();
         // Continues if the caller is cancelled.
         let seals = task::spawn(async move { disks.lock_and_seal(vm, operation, purpose).await });
-        seals.await.map_err(std::io::Error::from)?
+        let sealed = seals.await.map_err(std::io::Error::from)?;
+        sealed.inspect_err(|_| self.request_file_check())
     }
 
     /// Fails unless the VM is placed here, and its disks may be sealed.

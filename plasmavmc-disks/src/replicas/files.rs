@@ -27,7 +27,7 @@ use plasmavmc_kvm::storage_daemon;
 use plasmavmc_kvm::storage_daemon::{ReplicaExport, ReplicaExportParams, ReplicaListener, StallWatch};
 use plasmavmc_proto::node::{OpenReplicaResponse, ReportStallRequest};
 use plasmavmc_store::peers::NodeRpcClient;
-use plasmavmc_types::{Disk, FileKind, HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume, is_tag};
+use plasmavmc_types::{Disk, DiskFormat, FileKind, HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume, is_tag};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -131,6 +131,61 @@ impl ReplicaFiles {
             }
         })
         .await
+    }
+
+    /// Says which file is gone, if the replica with this id lacks its id file, or a file that one of these volumes needs.
+    pub async fn find_lost_file(
+        &self,
+        id: ReplicaEpoch,
+        expected: BTreeSet<Volume>,
+    ) -> Result<Option<String>, KeeperError> {
+        self.run_blocking(move |files| {
+            let lost = match files.read_id_file()? {
+                // The keeper decides about the files of another replica, as in a pool that was restored.
+                Some(identity) if identity.host != files.deps.host || identity.copy != id => None,
+                Some(identity) => {
+                    let listed = identity.volumes.as_ref().unwrap_or(&expected);
+                    files.find_lost_disk(&(listed & &expected))?
+                }
+                None => Some(files.confirm_lost_id()?),
+            };
+            // A pool may have been unmounted meanwhile.
+            files.deps.context.pools().check_mounted(&files.spec)?;
+            Ok(lost)
+        })
+        .await
+    }
+
+    fn find_lost_disk(&self, volumes: &BTreeSet<Volume>) -> Result<Option<String>, KeeperError> {
+        for disk in &self.spec.disks {
+            let Some(volume) = disk.own_volume().filter(|volume| volumes.contains(volume)) else {
+                continue;
+            };
+            let pool = self.deps.context.pools().mounted_dir(&volume.pool)?;
+            let path = pool.join(volume.file_name(self.vm));
+            let found = if disk.format == DiskFormat::Qcow2 {
+                layers::read_chain(&path).map(drop)
+            } else {
+                path.symlink_metadata().map(drop)
+            };
+            // Any other error is left to the scrub, and must not hide the loss of the next disk.
+            if let Err(error) = found
+                && error.kind() == io::ErrorKind::NotFound
+            {
+                return Ok(Some(format!("a file of disk {} is gone ({error})", disk.name)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The id may be in any local pool, so this fails unless all of them can be read.
+    fn confirm_lost_id(&self) -> Result<String, KeeperError> {
+        let pools = self.deps.context.pools();
+        for (pool, _) in pools.locations().filter(|(pool, _)| !pools.is_shared(pool)) {
+            let directory = pools.mounted_dir(&pool)?;
+            directory.join(FileKind::ReplicaMeta.name(self.vm, "")).try_exists()?;
+        }
+        Ok(format!("{} is gone or damaged", self.meta_dir.join(ID_FILE).display()))
     }
 
     fn read_id_file(&self) -> Result<Option<ReplicaIdFile>, KeeperError> {

@@ -20,7 +20,7 @@ use plasmavmc_proto::node::StoreFirmwareStateRequest;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, WriteError, task};
-use plasmavmc_types::{BootId, HostId, ReplicaEpoch, ReplicaState, VmId, VmSpec, is_tag};
+use plasmavmc_types::{BootId, HostId, Replica, ReplicaEpoch, ReplicaState, VmId, VmSpec, is_tag};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -352,6 +352,10 @@ impl Keeper {
             }
             Err(error) => return Err(error),
         };
+        let is_missed = |own: &Replica| own.state == ReplicaState::InSync && found.replica_id != Some(own.id);
+        if replica_set.replica(self.deps.host).is_some_and(is_missed) {
+            self.deps.disks.request_file_check();
+        }
         if replica_set.replica(self.deps.host).is_some_and(is_trusted) {
             for pool in spec.own_pools() {
                 if self.stamps.verify_stamp(&pool).await? == PoolDiskState::Replaced {

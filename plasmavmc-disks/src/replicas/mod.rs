@@ -10,6 +10,7 @@
 //!   resync   sends the layers that a replica lacks
 //!   receive  receives them
 //!   stamps   notices a pool that was restored from a backup
+//!   lost_files  notices that files of the replica are gone
 //! ```
 //! The VM manager still claims, starts and stops QEMU. It asks the keeper before a start, and lets the guest run only
 //! after the keeper has recorded which replicas receive its writes.
@@ -21,6 +22,7 @@ mod files;
 mod hotplug;
 mod join;
 mod keeper;
+mod lost_files;
 mod primary;
 mod receive;
 mod resync;
@@ -314,7 +316,13 @@ impl Keepers {
             let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
             let shared = Arc::<KeeperShared>::default();
             let keeper = keeper::Keeper::new(self, vm, Arc::clone(&shared));
-            self.spawn_task(keeper.run(taken));
+            let watch_files = lost_files::watch(Arc::clone(&self.deps), vm);
+            self.spawn_task(async move {
+                tokio::select! {
+                    () = keeper.run(taken) => {}
+                    never = watch_files => match never {},
+                }
+            });
             KeeperHandle { requests, shared }
         });
         handle.clone()

@@ -193,6 +193,9 @@ impl<'a> Victim<'a> {
 
     /// Returns whether there was a layer to damage: one that another host has too.
     fn damage(&self, random: &mut StdRng) -> Result<bool> {
+        if self.fault == Fault::RemovedFiles {
+            return Ok(self.remove_files());
+        }
         let others = self.hosts_in_sync(&self.vm).into_iter().filter(|it| *it != self.host);
         let copies: Vec<DiskFile> = others.flat_map(|host| self.recorded_layers(host)).collect();
         // The tag of a replica's seal ends with this letter.
@@ -212,6 +215,30 @@ impl<'a> Victim<'a> {
             }
         }
         Ok(false)
+    }
+
+    /// Returns whether there were any. A merge may take some of them first.
+    fn remove_files(&self) -> bool {
+        let files = self.files(self.host).into_iter();
+        let removed = files.filter(|file| std::fs::remove_file(&file.path).is_ok()).count();
+        self.note(&format!("hits {removed} files"));
+        removed > 0
+    }
+
+    /// The cluster has to notice removed files by itself, so this comes before any scrub.
+    fn await_rebuild(&self) -> Result<(), Violation> {
+        let has_volume = |host: &usize| self.files(*host).iter().any(|file| file.tag.is_empty());
+        let rebuilt = self.retry(|vm| {
+            if judge::is_protected(vm) && self.hosts_in_sync(vm).iter().all(has_volume) {
+                return Ok(());
+            }
+            Err(format!(
+                "the copy is not rebuilt: {}, {:?}",
+                describe_vm(vm),
+                vm.replication
+            ))
+        });
+        rebuilt.map(drop).map_err(|text| (Category::Stuck, text))
     }
 
     /// ext4 refuses every write to an immutable file, also through descriptors that are open.
@@ -277,6 +304,9 @@ impl<'a> Victim<'a> {
             false => Ok(()),
         });
         idle.map_err(|text| (Category::Stuck, text))?;
+        if self.fault == Fault::RemovedFiles {
+            self.await_rebuild()?;
+        }
         let backup = with_backup.then(|| self.command(&format!("backup create {name}")));
         let has_repaired = self.scrub()?;
         let intact = self.retry(|vm| self.check_files(vm).map_err(|error| format!("{error:#}")));

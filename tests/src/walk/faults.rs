@@ -70,6 +70,8 @@ pub enum Fault {
     DamagedData,
     DamagedHeader,
     LostFile,
+    /// All volumes and layers of the copy.
+    RemovedFiles,
 }
 
 impl Fault {
@@ -90,7 +92,10 @@ impl Fault {
     }
 
     pub fn leaves_damage(self) -> bool {
-        matches!(self, Self::DamagedData | Self::DamagedHeader | Self::LostFile)
+        matches!(
+            self,
+            Self::DamagedData | Self::DamagedHeader | Self::LostFile | Self::RemovedFiles
+        )
     }
 
     fn is_of_one_copy(self) -> bool {

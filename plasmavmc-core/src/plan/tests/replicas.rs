@@ -407,6 +407,41 @@ fn a_replica_is_kept_only_on_a_host_with_the_cpu_flags_of_its_vm() {
 }
 
 #[test]
+fn a_replica_whose_files_are_gone_protects_nothing_and_is_given_up() {
+    use crate::replicas::{ReplicaSet, describe_replication};
+
+    let loses_files = |cluster: &mut Cluster, host| {
+        let set = ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap();
+        let write = crate::snapshots::scrub::report_lost_files(&set, host_id(host), "gone", 1);
+        let revision = cluster.view.revision + 1;
+        write.is_some_and(|write| write.apply_to(&mut cluster.view, revision))
+    };
+    let with_created_disks = |state| {
+        let cluster = with_replica(state);
+        let volumes = cluster.view.vm_record(vm_id(1)).unwrap().spec().own_volumes();
+        cluster.with_vm_status(1, |status| status.volumes = volumes)
+    };
+    // The running guest keeps the files of the primary until it has migrated.
+    for (host, state) in [(3, ReplicaState::Diverged), (1, ReplicaState::InSync)] {
+        let mut cluster = with_created_disks(ReplicaState::InSync);
+        assert!(loses_files(&mut cluster, host) && !loses_files(&mut cluster, host));
+        let shown = describe_replication(&ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap(), |_| String::new());
+        assert!(shown.starts_with("not protected: the replica on"), "{shown}");
+        let mut planned = after(&cluster, &plan_of(&cluster));
+        assert_eq!(copies(&mut planned).replicas[&host_id(host)].state, state);
+    }
+
+    assert!(!loses_files(&mut with_created_disks(ReplicaState::Syncing), 3));
+    let mut uncreated = with_replica(ReplicaState::InSync).with_vm_status(1, |status| status.volumes.clear());
+    assert!(!loses_files(&mut uncreated, 3));
+    let mut restored = with_created_disks(ReplicaState::InSync);
+    crate::snapshots::tests::change(&mut restored, 1, |points| {
+        points.replacing = Some(crate::samples::operation_id(7))
+    });
+    assert!(!loses_files(&mut restored, 1));
+}
+
+#[test]
 fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
     const DAY_MS: u64 = 24 * 3_600_000;
     let mut cluster = with_replica(ReplicaState::InSync);

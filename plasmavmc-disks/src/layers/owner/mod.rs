@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use plasmavmc_core::disks::{self, Completion, Owner, OwnerInput, RETRY_PAUSE_MS, Role};
+use plasmavmc_core::disks::{self, Completion, Outcome, Owner, OwnerInput, RETRY_PAUSE_MS, Role};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::space::{self, PoolSpaces};
@@ -22,7 +22,7 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{next_tick, wall_ms};
 use plasmavmc_store::{Key, task};
 use plasmavmc_types::{OperationId, Task, VmId};
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -45,6 +45,7 @@ pub struct Owners {
     has_request: Notify,
     merge_slots: Arc<Semaphore>,
     scrub_slots: Arc<Semaphore>,
+    file_check_requests: watch::Sender<()>,
     pub(super) links: LinkSpeeds,
 }
 
@@ -55,6 +56,7 @@ impl Default for Owners {
             has_request: Notify::new(),
             merge_slots: Arc::new(Semaphore::new(BACKGROUND_MERGES)),
             scrub_slots: Arc::new(Semaphore::new(1)),
+            file_check_requests: watch::Sender::default(),
             links: LinkSpeeds::default(),
         }
     }
@@ -107,6 +109,16 @@ impl DiskManager {
 
     pub(super) fn wake_owner(&self, vm: VmId) {
         self.inbox(vm).wake.notify_one();
+    }
+
+    /// Makes this host look for the files of its replicas now, because some work has failed that may have missed one.
+    /// Whoever removes files rarely stops at one VM.
+    pub(crate) fn request_file_check(&self) {
+        self.owners.file_check_requests.send_replace(());
+    }
+
+    pub(crate) fn file_check_requests(&self) -> watch::Receiver<()> {
+        self.owners.file_check_requests.subscribe()
     }
 
     fn inbox(&self, vm: VmId) -> Arc<Inbox> {
@@ -299,6 +311,9 @@ impl DiskManager {
         });
         while let Some(action) = next.take() {
             let outcome = round.execute(&action).await;
+            if matches!(&outcome, Outcome::Failed(failure) if failure.is_in_files) {
+                self.request_file_check();
+            }
             decide(&mut |owner, input| {
                 owner.record(input, &action, outcome.clone());
                 next = owner.next_action(input);

@@ -140,9 +140,29 @@ mod slow {
                 refuses 'h1: .* damaged and not repaired.*; h2: .* no damage.*rebuilt' scrub
                 on h2; protected; soon says 'no damage.*no damage' scrub; soon io 1 'read -P 1 0 1M' -rU
 
-                rm $(ls -S ${POOLS[2]}/*layer-* | head -1); refuses 'h2: .*No such file' scrub
+                rm $(ls -S ${POOLS[2]}/*layer-* | head -1)
                 on h1; protected; soon says 'no damage.*no damage' scrub; soon identical; says 'state +running' plasmavmc vm get db"#;
             script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+        });
+    }
+
+    #[test]
+    fn a_replica_whose_files_are_removed_is_rebuilt_without_a_scrub() {
+        with(NamespaceCluster::build_rebootable(2), async |cluster| {
+            let steps = r#"SOON_S=45
+                rebuilt() { soon volumes $1; protected; soon identical; soon io $1 'read -P 1 0 1M' -rU; }
+                create --disk pool=default,size=8M; io 1 'write -P 1 0 1M'
+                plasmavmc vm update db --replicas 2; plasmavmc vm start db; protected
+
+                # The replica of an idle guest, and then the files that the guest itself has open.
+                rm $(volumes 2)*; rebuilt 2; says 'on host h2 .*a file of disk .* is gone' plasmavmc cluster status
+                rm $(volumes 1); rebuilt 1; on h2; says 'state +running' plasmavmc vm get db
+
+                # The same while the VM is off. Without its id, a replica could not start the VM either.
+                plasmavmc vm stop db --force; protected
+                rm -r ${POOLS[1]}/.copy.*; soon says 'on host h1 .*id is gone' plasmavmc cluster status; rebuilt 1
+                rm $(volumes 2)*; rebuilt 2; on h1; plasmavmc vm start db; protected"#;
+            script(cluster, 0, steps).await
         });
     }
 

@@ -229,6 +229,7 @@ impl KeeperStep<'_> {
         self.step_owner();
         self.seal_at_random(&known);
         self.request_scrub(&known);
+        self.report_lost_files(&known);
         if self.step_seal() {
             return !self.keeper.is_committing_beside();
         }
@@ -248,6 +249,19 @@ impl KeeperStep<'_> {
             }
             Some(qemu) => self.step_primary(&known, &qemu),
             None => self.run_without_qemu(&known, is_starting),
+        }
+    }
+
+    /// The daemon does this beside its keeper. A report that is lost is repeated.
+    fn report_lost_files(&mut self, set: &ReplicaSet<'_>) {
+        let is_removed = self
+            .file(self.site)
+            .is_some_and(|file| file.damage == Some(Damage::Removed));
+        if is_removed
+            && self.is_view_current()
+            && let Some(change) = scrub::report_lost_files(set, self.host, "gone", self.world.wall_ms(self.site))
+        {
+            self.propose(change);
         }
     }
 
@@ -484,7 +498,7 @@ impl KeeperStep<'_> {
         let is_missing = self.replica_file_id() != known.replica(self.host).map(|replica| replica.id);
         let is_broken = self
             .file(self.site)
-            .is_some_and(|file| file.damage == Some(Damage::Header));
+            .is_some_and(|file| matches!(file.damage, Some(Damage::Header | Damage::Removed)));
         if is_starting
             && (is_missing || is_broken)
             && let Some(change) = scrub::give_up_own_replica(known, "damaged", self.world.wall_ms(self.site))

@@ -15,6 +15,7 @@ use plasmavmc_types::{HostId, OperationId};
 
 use super::keeper::KeeperStep;
 use super::layers::{BLOCK_BYTES, SealedLayers};
+use super::storage::Damage;
 use crate::breaks::Break;
 
 const FULL_POOL: FilesystemSpace = FilesystemSpace {
@@ -453,7 +454,7 @@ impl KeeperStep<'_> {
     pub fn request_scrub(&mut self, set: &ReplicaSet<'_>) -> Option<()> {
         let has_rot = self.world.has_rotted(self.vm);
         let file = self.world.sites[self.site].storage.files.get(&self.vm)?;
-        let is_worth = file.damage.is_some() || has_rot && file.has_rot();
+        let is_worth = matches!(file.damage, Some(Damage::Header | Damage::Tables)) || has_rot && file.has_rot();
         let is_due =
             is_worth && set.is_in_sync(self.host) && (self.world.healed || self.world.side_rng.percent_chance(2));
         if is_due && self.world.now_ms >= self.keeper.next_scrub_ms {

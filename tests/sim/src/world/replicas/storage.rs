@@ -38,6 +38,8 @@ pub(super) enum Damage {
     Header,
     /// Only QEMU and a scrub find it.
     Tables,
+    /// The files have lost their names. Programs that have them open go on, and the host looks for that.
+    Removed,
 }
 
 impl ReplicaFile {
@@ -131,6 +133,7 @@ pub enum StorageFault {
     /// Damages the replicas that no QEMU on this host has open.
     DamageHeaders,
     DamageTables,
+    RemoveFiles,
     /// Damages one sealed block of each VM that has not had that, and has another replica in sync.
     Rot,
     /// Adds or grows a disk of each VM that runs on this host. Now and then, a replica cannot follow.
@@ -138,7 +141,7 @@ pub enum StorageFault {
 }
 
 impl StorageFault {
-    const NAMES: [(Self, &str); 10] = [
+    const NAMES: [(Self, &str); 11] = [
         (Self::FailDisk, "fail-disk"),
         (Self::StallExports, "stall-exports"),
         (Self::KillExports, "kill-exports"),
@@ -147,6 +150,7 @@ impl StorageFault {
         (Self::ReplacePool, "replace-pool"),
         (Self::DamageHeaders, "damage-headers"),
         (Self::DamageTables, "damage-tables"),
+        (Self::RemoveFiles, "remove-files"),
         (Self::Rot, "rot"),
         (Self::ChangeDisks, "change-disks"),
     ];
@@ -204,6 +208,7 @@ impl World {
             StorageFault::BackUpPool | StorageFault::ReplacePool => {}
             StorageFault::DamageHeaders => self.damage_replicas(site, Damage::Header),
             StorageFault::DamageTables => self.damage_replicas(site, Damage::Tables),
+            StorageFault::RemoveFiles => self.damage_replicas(site, Damage::Removed),
             StorageFault::Rot => self.rot_replicas(site),
             StorageFault::ChangeDisks => self.request_disk_changes(site),
         }
