@@ -61,6 +61,10 @@ pub struct RestorePoints {
     pub lineage: SnapshotLineage,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transfer: Option<crate::SiteTransfer>,
+    /// When this cluster last claimed the VM from another one. What it wrote to a repository before says nothing about
+    /// who owns the VM now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub arrived_at_ms: Option<u64>,
 }
 
 /// Which snapshot descends from which, by their operations. Only for display: it may name snapshots that were deleted since.

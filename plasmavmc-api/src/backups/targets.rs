@@ -4,16 +4,16 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
 
 use futures::future::join_all;
+use plasmavmc_core::backups;
 use plasmavmc_core::backups::targets::find_target;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
-use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
 use plasmavmc_proto::node::OpenRepositoryRequest;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Transaction, peers};
-use plasmavmc_types::{Address, BackupTarget, Reason, Repository, ShortName, TargetWatch};
+use plasmavmc_types::{Address, BackupTarget, Inventory, Reason, Repository, ShortName, TargetWatch};
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::parse_name;
@@ -95,20 +95,8 @@ pub async fn add(
     if !request.force {
         check_other_hosts(member, &repository, !is_given).await?;
     }
-    let stale = |view: &ClusterView| -> Vec<VmId> {
-        let vms = view.vms.keys().copied();
-        vms.filter(|vm| is_new && snapshots::restore_points(view, *vm).backups.contains_key(&name))
-            .collect()
-    };
-    // An earlier target of this name may have been another repository.
-    for vm in backend.read_view(stale) {
-        backend
-            .change(|view| {
-                Ok(snapshots::edit_restore_points(view, vm, |points| {
-                    drop(points.backups.remove(&name))
-                }))
-            })
-            .await?;
+    if is_new {
+        prepare_vms(&*member.local, backend, &name, &repository, is_given).await?;
     }
     let target = BackupTarget {
         repository: repository.clone(),
@@ -128,6 +116,29 @@ pub async fn add(
         target: backend.read_view(|view| Some(target_to_api(view, &name, &view.backup_targets.get(&name)?.value))),
         key: if is_given { String::new() } else { repository.key },
     })
+}
+
+/// Comes before the target is stored, so that the first look into it finds the VMs that were taken from this cluster.
+async fn prepare_vms(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    name: &ShortName,
+    repository: &Repository,
+    has_existed: bool,
+) -> Result<(), ApiError> {
+    let vms = backend.read_view(|view| Vec::from_iter(view.vms.keys().copied()));
+    let inventory = if has_existed && !vms.is_empty() {
+        host.list_backups(repository).await?
+    } else {
+        Inventory::default()
+    };
+    for vm in vms {
+        let prepare = |view: &ClusterView| backups::transfer::prepare_for_target(view, &inventory, vm, name);
+        if backend.read_view(prepare).is_some() {
+            backend.change(|view| Ok(prepare(view))).await?;
+        }
+    }
+    Ok(())
 }
 
 fn watch_to_api(watch: &TargetWatch) -> api::BackupWatch {

@@ -30,7 +30,8 @@ pub async fn run(member: Arc<Member>) {
     while member.backend.catch_up().await.is_err() {
         sleep_until(next_tick(POLL_INTERVAL)).await;
     }
-    // Anything may have happened while this server was down. A target that is added later was just opened.
+    // Anything may have happened while this server was down. A target that is added later was just opened, and waits
+    // unless it has had VMs of this cluster.
     let (mut tasks, mut is_start) = (BTreeMap::new(), true);
     loop {
         let targets = member.backend.read_view(|view| {
@@ -42,10 +43,12 @@ pub async fn run(member: Arc<Member>) {
         });
         tasks.retain(|key, _| targets.contains(key));
         for (name, is_watched) in targets {
-            let last = (!is_start && !is_watched).then(Instant::now);
-            tasks
-                .entry((name.clone(), is_watched))
-                .or_insert_with(|| AbortOnDropHandle::new(task::spawn(watch_target(Arc::clone(&member), name, last))));
+            tasks.entry((name.clone(), is_watched)).or_insert_with(|| {
+                let interval_ms = |view: &ClusterView| watch::interval_ms(view, &name, member.backend.host);
+                let is_due = is_start || is_watched || member.backend.read_view(interval_ms).is_some();
+                let last = (!is_due).then(Instant::now);
+                AbortOnDropHandle::new(task::spawn(watch_target(Arc::clone(&member), name, last)))
+            });
         }
         is_start = false;
         sleep_until(next_tick(POLL_INTERVAL)).await;
@@ -100,21 +103,13 @@ async fn look(member: &Member, name: &ShortName) -> Result<(), ApiError> {
     let backend = &member.backend;
     backend.catch_up().await?;
     // The list may be older than the claim of a VM that arrives meanwhile.
-    let owned = backend.read_view(|view| {
-        Vec::from_iter(
-            view.vms
-                .keys()
-                .copied()
-                .filter(|vm| transfer::can_lose(view, *vm, name)),
-        )
-    });
-    let expected = backend.read_view(|view| faults::expected_backups(view, name));
+    let before = backend.read_view(ClusterView::clone);
+    let expected = faults::expected_backups(&before, name);
     let (_, inventory) = list(&*member.local, backend, name.as_str()).await?;
-    for vm in owned {
-        if let Some(owner) = backend.read_view(|view| transfer::other_owner(view, &inventory, vm)) {
-            let why = format!("in the repository, the VM {owner}");
+    for vm in before.vms.keys().copied() {
+        if transfer::taken_by(&before, &inventory, vm, name).is_some() {
             backend
-                .change(|view| Ok(transfer::record_loss(view, vm, name, &why)))
+                .change(|view| Ok(transfer::record_if_taken(view, &inventory, vm, name)))
                 .await?;
         }
     }

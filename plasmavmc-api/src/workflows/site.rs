@@ -9,13 +9,14 @@ use plasmavmc_core::backups::restored::RestoreMode;
 use plasmavmc_core::backups::transfer::{self, HandOverStep};
 use plasmavmc_core::backups::{plans_for_vm, rehearsal};
 use plasmavmc_core::operations::action::VmAction;
+use plasmavmc_core::operations::sites;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::{check_not_transferred, rejection};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, Transaction, new_operation_id};
 use plasmavmc_types::{
     BackupManifest, Claim, DesiredPower, DiskTask, HostId, Network, OperationId, OperationKind, Reason, Repository,
-    SettingsRestore, ShortName, SiteAction, Task, TransferState, VmArrival, VmId, VmName,
+    SettingsRestore, ShortName, SiteAction, Task, TransferState, VmArrival, VmId, VmName, WorkflowKind,
 };
 
 use super::item::{ItemContext, PollResult};
@@ -182,18 +183,7 @@ impl SiteItem<'_> {
             self.await_other_operations(vm).await?;
             self.bring_disks(arrival, backup).await?;
         }
-        self.item
-            .commit(|view, _| {
-                let stored = view
-                    .vms
-                    .get(&vm)
-                    .ok_or_else(|| ApiError::VmNotFound(self.item.record.subject.clone()))?;
-                if arrival.backup.is_some() {
-                    check_not_transferred(stored)?;
-                }
-                Ok(transfer::settle(view, vm, self.target))
-            })
-            .await?;
+        self.settle(arrival).await?;
         if starts {
             // Its pause may just have begun. That ends by its deadline.
             let is_pausing = |view: &ClusterView| {
@@ -211,6 +201,29 @@ impl SiteItem<'_> {
             .backup
             .as_ref()
             .map_or_else(|| "done".to_owned(), |backup| format!("from backup {backup:.8}")))
+    }
+
+    async fn settle(&self, arrival: &VmArrival) -> Result<(), ApiError> {
+        let vm = arrival.vm;
+        let (is_take_over, claimed_at_ms) = self.view(|view| {
+            let workflow = self.item.running.owned_record(view)?.value.workflow();
+            let is_take_over = workflow.is_some_and(|it| it.kind == WorkflowKind::TakeOver);
+            Ok::<_, ApiError>((is_take_over, workflow.and_then(|it| sites::claimed_at_ms(it, vm))))
+        })?;
+        self.item
+            .commit(|view, _| {
+                let stored = view
+                    .vms
+                    .get(&vm)
+                    .ok_or_else(|| ApiError::VmNotFound(self.item.record.subject.clone()))?;
+                if arrival.backup.is_some() {
+                    check_not_transferred(stored)?;
+                }
+                let was_away = is_take_over || stored.transfer().is_some();
+                let arrived_at_ms = was_away.then(|| claimed_at_ms.unwrap_or_else(wall_ms));
+                Ok(transfer::settle(view, vm, self.target, arrived_at_ms))
+            })
+            .await
     }
 
     async fn bring_disks(&self, arrival: &VmArrival, id: &str) -> Result<(), ApiError> {

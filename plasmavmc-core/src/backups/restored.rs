@@ -511,6 +511,7 @@ pub struct ReplacedVm {
     /// Its settings, unless it is deleted.
     spec: Option<VmSpec>,
     former_ids: Vec<VmId>,
+    arrived_at_ms: Option<u64>,
     backups: BTreeMap<ShortName, BackupState>,
 }
 
@@ -522,6 +523,7 @@ impl ReplacedVm {
             id,
             spec: record.map(|record| record.spec().clone()),
             former_ids: points.former_ids,
+            arrived_at_ms: points.arrived_at_ms,
             backups: points.backups,
         }
     }
@@ -635,6 +637,7 @@ pub fn create_restored_vm(
         let forgotten = (old.former_ids.len() + 1).saturating_sub(MAX_FORMER_IDS);
         points.former_ids = old.former_ids.iter().copied().chain([old.id]).skip(forgotten).collect();
         points.backups = old.inherited_backups(view);
+        points.arrived_at_ms = old.arrived_at_ms;
         write = old.redirect_references(view, vm, write)?;
     }
     let write = write

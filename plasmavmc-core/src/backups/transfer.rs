@@ -120,12 +120,68 @@ fn enter(view: &ClusterView, vm: VmId, target: &ShortName, state: TransferState)
 /// Whether another owner in this target would mean that the VM was taken from this cluster. Otherwise the repository may
 /// just not have heard that this cluster has taken it.
 pub fn can_lose(view: &ClusterView, vm: VmId, target: &ShortName) -> bool {
+    let has_data = view.vm_record(vm).is_some_and(has_data_to_back_up);
+    counts_as_own(view, vm) && (!has_data || backup_state(view, vm, target).is_owned)
+}
+
+fn counts_as_own(view: &ClusterView, vm: VmId) -> bool {
+    let record = view.vm_record(vm);
     matches!(state(view, vm), None | Some(TransferState::Leaving { .. }))
-        && view.vm_record(vm).is_some_and(|it| {
-            !it.is_deleted()
-                && !is_temporary_vm(it)
-                && (!has_data_to_back_up(it) || backup_state(view, vm, target).is_owned)
-        })
+        && record.is_some_and(|it| !it.is_deleted() && !is_temporary_vm(it))
+}
+
+/// Whether a repository has a backup or a claim that this cluster has written since it last got the VM. Unlike the
+/// store, it still knows that after its target was removed, or the VM was deleted and restored.
+pub fn has_owned(view: &ClusterView, inventory: &Inventory, vm: VmId) -> bool {
+    let ids = ids_in_backups(view, vm);
+    let since_ms = snapshots::restore_points(view, vm).arrived_at_ms.unwrap_or(0);
+    let cluster = view.settings().id;
+    let is_own = |of: VmId, author: Option<&Author>, at_ms: u64| {
+        ids.contains(&of) && author.is_some_and(|it| it.cluster == cluster) && at_ms >= since_ms
+    };
+    let mut backups = inventory.backups.iter();
+    let mut claims = inventory.claims.iter();
+    backups.any(|it| is_own(it.vm, it.author.as_ref(), it.created_at_ms))
+        || claims.any(|it| is_own(it.vm, Some(&it.author), it.at_ms))
+}
+
+/// The cluster that has taken a VM which this one still counts as its own.
+pub fn taken_by<'a>(view: &ClusterView, inventory: &'a Inventory, vm: VmId, target: &ShortName) -> Option<Owner<'a>> {
+    let owner = other_owner(view, inventory, vm)?;
+    // The time of an arrival is stored only at its end.
+    let is_shown_by_repository =
+        counts_as_own(view, vm) && !snapshots::is_changing_sites(view, vm) && has_owned(view, inventory, vm);
+    (can_lose(view, vm, target) || is_shown_by_repository).then_some(owner)
+}
+
+/// `None`: no other cluster has taken the VM.
+pub fn record_if_taken(view: &ClusterView, inventory: &Inventory, vm: VmId, target: &ShortName) -> Option<Transaction> {
+    lose_to(view, vm, target, taken_by(view, inventory, vm, target)?)
+}
+
+fn lose_to(view: &ClusterView, vm: VmId, target: &ShortName, owner: Owner<'_>) -> Option<Transaction> {
+    let why = format!("in the repository, the VM {owner}");
+    enter(view, vm, target, TransferState::Lost { why })
+}
+
+/// Prepares a VM for a target that is about to be added. An earlier target of this name may have been another
+/// repository, so only the repository says whether this cluster is an owner in it. `None`: nothing changes.
+pub fn prepare_for_target(
+    view: &ClusterView,
+    inventory: &Inventory,
+    vm: VmId,
+    target: &ShortName,
+) -> Option<Transaction> {
+    let is_owned = counts_as_own(view, vm) && has_owned(view, inventory, vm);
+    if !is_owned && !snapshots::restore_points(view, vm).backups.contains_key(target) {
+        return None;
+    }
+    edit_restore_points(view, vm, |points| {
+        points.backups.remove(target);
+        if is_owned {
+            points.backups.entry(target.clone()).or_default().is_owned = true;
+        }
+    })
 }
 
 pub fn record_loss(view: &ClusterView, vm: VmId, target: &ShortName, why: &str) -> Option<Transaction> {
@@ -327,9 +383,11 @@ pub fn begin_return(view: &ClusterView, target: &ShortName, claim: &Claim) -> Op
     enter(view, claim.vm, target, TransferState::Returning { backup })
 }
 
-/// Makes a VM this cluster's own, once it is claimed and has its disks.
-pub fn settle(view: &ClusterView, vm: VmId, target: &ShortName) -> Option<Transaction> {
+/// Makes a VM this cluster's own, once it is claimed and has its disks. `arrived_at_ms` is the time of that claim, if
+/// the VM has been in another cluster.
+pub fn settle(view: &ClusterView, vm: VmId, target: &ShortName, arrived_at_ms: Option<u64>) -> Option<Transaction> {
     edit_restore_points(view, vm, |points: &mut RestorePoints| {
+        points.arrived_at_ms = arrived_at_ms.or(points.arrived_at_ms);
         let state = points.backups.entry(target.clone()).or_default();
         (state.is_owned, state.failure) = (true, None);
         points.transfer = None;

@@ -151,6 +151,14 @@ impl Reclaim<'_> {
     }
 }
 
+/// When a take-over or a reclaim has claimed this VM. `None`: an earlier one has, or there is no repository.
+pub fn claimed_at_ms(workflow: &Workflow, vm: VmId) -> Option<u64> {
+    workflow.items.iter().find_map(|item| match &item.action {
+        WorkAction::Site(_, SiteAction::Claim(claims)) => claims.iter().find(|it| it.vm == vm).map(|it| it.at_ms),
+        _ => None,
+    })
+}
+
 pub fn subject(mut names: Vec<String>) -> String {
     if names.len() == 1 {
         names.remove(0)

@@ -15,8 +15,8 @@ use plasmavmc_disks::content::is_zero;
 use plasmavmc_disks::layers::pacer::Pacer;
 use plasmavmc_disks::layers::{SealedDisk, SealedDisks, VerifiedReader};
 use plasmavmc_types::{
-    Backup, BackupState, LastBackup, OperationError, OperationId, Reason, RepositoryFault, RepositoryFaults, ShortName,
-    VmId,
+    Backup, BackupState, LastBackup, OperationError, OperationId, Reason, Repository, RepositoryFault,
+    RepositoryFaults, ShortName, VmId,
 };
 use tokio::time::timeout;
 
@@ -51,7 +51,11 @@ pub async fn write_backup(
         .wait_for(|view| (!backups::is_prune_running(view, target)).then_some(()))
         .await?;
     let mut writer = BackupWorker::start(&repository, operation.worker_setup(), WorkerRequest::Write(new)).await?;
-    let before = writer.read_sizes().await?;
+    let before = writer.read_sizes().await;
+    if before.as_ref().is_err_and(|refusal| refusal.reason == Reason::NotOwner) {
+        recall_ownership(operation, vm, target, &repository).await?;
+    }
+    let before = before?;
     record_ownership(operation, vm, target).await?;
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
@@ -99,6 +103,23 @@ async fn record_ownership(operation: &DiskOperation, vm: VmId, target: &ShortNam
                 }))
             })
             .await?;
+    }
+    Ok(())
+}
+
+/// A backup that is refused pauses its VM only if this cluster was the owner. The store may have forgotten that.
+async fn recall_ownership(
+    operation: &DiskOperation,
+    vm: VmId,
+    target: &ShortName,
+    repository: &Repository,
+) -> Result<(), OperationError> {
+    if operation.with_view(|view| backups::transfer::can_lose(view, vm, target)) {
+        return Ok(());
+    }
+    let inventory = BackupWorker::list(repository, operation.worker_setup()).await?;
+    if operation.with_view(|view| backups::transfer::taken_by(view, &inventory, vm, target).is_some()) {
+        record_ownership(operation, vm, target).await?;
     }
     Ok(())
 }

@@ -51,6 +51,7 @@ pub fn restore_points() -> RestorePoints {
     RestorePoints {
         lineage: Default::default(),
         transfer: None,
+        arrived_at_ms: None,
         snapshots: vec![snapshot],
         backups: [(short_name("nas"), state)].into(),
         sealing: None,

@@ -43,6 +43,8 @@ pub enum Case {
     Attack,
     /// The main paths once, and what is refused.
     Commands,
+    /// The home has forgotten that it owned a VM which was taken over.
+    Forgotten,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -81,6 +83,7 @@ pub fn run(options: &Options) -> Result<Value> {
             Case::Rehearsal => scripted::rehearsal(&sites).await,
             Case::Attack => scripted::attack(&sites).await,
             Case::Commands => scripted::commands(&sites).await,
+            Case::Forgotten => scripted::forgotten(&sites).await,
         }
     })
 }

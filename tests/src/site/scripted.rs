@@ -68,6 +68,17 @@ pub async fn commands(sites: &Sites<'_>) -> Result<Value> {
     Ok(json!({}))
 }
 
+pub async fn forgotten(sites: &Sites<'_>) -> Result<Value> {
+    let prepare = "tiny db; plasmavmc backup create db; plasmavmc backup target remove far --yes";
+    sites.at_home(prepare).await?;
+    sites.add_far_target().await?;
+    sites.far_away("plasmavmc backup take-over --cluster-is-dead").await?;
+    let url = format!("rest:http://{}:8000/", sites.cluster.lab()[sites.far].ipv4());
+    let steps = format!("SOON_S=30; plasmavmc backup target add far {url} --key-file key; soon is db paused");
+    sites.at_home(&steps).await?;
+    Ok(json!({}))
+}
+
 pub async fn rehearsal(sites: &Sites<'_>) -> Result<Value> {
     let prepare = r#"plasmavmc network create backend
         micro db --nic network=backend --ready-when port:80

@@ -138,7 +138,7 @@ fn a_target_through_which_a_vm_has_not_moved_does_not_replace_its_disks() {
     let is_handed_back = |view: &ClusterView| takes(view, "nas", FAR, &naming("10", FAR, true));
     let mut view = planned().view;
     assert!(
-        transfer::settle(&view, vm_id(1), &name("far"))
+        transfer::settle(&view, vm_id(1), &name("far"), None)
             .unwrap()
             .apply_to(&mut view, 900)
     );

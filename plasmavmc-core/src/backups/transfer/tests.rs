@@ -113,6 +113,7 @@ fn two_claims_at_once_see_each_other() {
 fn a_lost_vm_is_paused_and_reported_until_it_is_reclaimed() {
     let mut cluster = planned();
     let lose = |view: &ClusterView, vm, target: &ShortName| record_loss(view, vm, target, "why");
+    let settle = |view: &ClusterView, vm, target: &ShortName| settle(view, vm, target, None);
     assert!(!apply(&mut cluster, lose), "it was never the owner in this target");
     assert!(apply(&mut cluster, settle) && apply(&mut cluster, lose));
     let view = &cluster.view;
@@ -127,6 +128,44 @@ fn a_lost_vm_is_paused_and_reported_until_it_is_reclaimed() {
             .is_err()
     );
     assert!(apply(&mut cluster, settle) && may_start(&cluster) && problems(&cluster.view).is_empty());
+}
+
+#[test]
+fn a_repository_shows_a_loss_that_the_store_has_forgotten() {
+    let taken = with_claims(&[claim(1, FAR, &[])]);
+    let is_lost = |cluster: &Cluster, inventory: &Inventory| {
+        let mut added = cluster.clone();
+        apply(&mut added, |view, vm, target| {
+            prepare_for_target(view, inventory, vm, target)
+        });
+        let is_lost = apply(&mut cluster.clone(), |view, vm, target| {
+            record_if_taken(view, inventory, vm, target)
+        });
+        assert_eq!(can_lose(&added.view, vm_id(1), &name("nas")), is_lost);
+        is_lost
+    };
+    let mut cluster = planned();
+    assert!(is_lost(&cluster, &taken));
+    let never_ours = Inventory {
+        backups: vec![backup(1, FAR, None)],
+        ..Inventory::default()
+    };
+    assert!(!is_lost(&cluster, &never_ours));
+
+    // The VM has come back through another target, of which this repository has not heard.
+    assert!(apply(&mut cluster, |view, vm, _| settle(
+        view,
+        vm,
+        &name("far"),
+        Some(5)
+    )));
+    assert!(!is_lost(&cluster, &taken));
+    let reclaimed = Claim {
+        at_ms: 5,
+        ..claim(2, HOME, &[1])
+    };
+    let taken_again = with_claims(&[claim(1, FAR, &[]), reclaimed, claim(3, FAR, &[1, 2])]);
+    assert!(is_lost(&cluster, &taken_again));
 }
 
 #[test]

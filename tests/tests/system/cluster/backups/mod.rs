@@ -46,14 +46,18 @@ fn a_device_on_the_share_of_a_target_is_not_opened() {
     });
 }
 
-#[test]
-fn a_vm_is_taken_over_paused_at_its_old_site_and_handed_back() {
+fn on_two_sites(case: site::Case) {
     site::run(&site::Options {
-        case: site::Case::Commands,
+        case,
         rounds: 1,
         seed: 1,
     })
     .unwrap();
+}
+
+#[test]
+fn a_vm_is_taken_over_paused_at_its_old_site_and_handed_back() {
+    on_two_sites(site::Case::Commands);
 }
 
 #[test]
@@ -113,6 +117,11 @@ fn commands_that_set_something_change_only_what_they_name() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_cluster_that_has_forgotten_its_ownership_does_not_run_a_vm_that_was_taken_over() {
+        on_two_sites(site::Case::Forgotten);
+    }
 
     #[test]
     fn a_backup_reads_what_has_changed_and_brings_back_everything() {
