@@ -4,11 +4,12 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::boot_test::{self, Evidence};
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::backups::targets::find_target;
-use plasmavmc_core::backups::transfer::check_owner;
+use plasmavmc_core::backups::transfer::{check_owner, has_owned};
 use plasmavmc_core::backups::{is_temporary_vm, restored, temporary};
 use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
@@ -30,6 +31,9 @@ use super::submit::{disk_task, submit};
 use super::{format_mib, settings};
 use crate::requests::IdempotencyKey;
 use crate::{ApiError, Backend, LocalHost, find_optional_host};
+
+/// Leaves time to answer a client with the default timeout.
+const OTHER_TARGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The metadata of a backup, without disk contents.
 pub async fn read_manifest(
@@ -296,6 +300,35 @@ async fn check_may_recreate(
         let (_, inventory) = super::service::list(host, backend, target.as_str()).await?;
         backend
             .read_view(|view| check_owner(view, &inventory, vm, "take it over, or restore it under another name"))?;
+        check_other_targets(host, backend, target, vm).await?;
+    }
+    Ok(())
+}
+
+/// The VM may have left through another target than the one that it is restored from.
+///
+/// A target that does not answer refuses nothing, because its site may be what has failed. If it shows later that the
+/// VM was taken, the VM is paused.
+async fn check_other_targets(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    target: &ShortName,
+    vm: VmId,
+) -> Result<(), ApiError> {
+    let mut others = backend.read_view(|view| Vec::from_iter(view.backup_targets.keys().cloned()));
+    others.retain(|other| other != target);
+    let list = |other: &ShortName| {
+        let name = other.to_string();
+        timeout(OTHER_TARGET_TIMEOUT, async move {
+            super::service::list(host, backend, &name).await
+        })
+    };
+    let listings = join_all(Vec::from_iter(others.iter().map(list))).await;
+    for (other, inventory) in listings.into_iter().flatten().flatten() {
+        if backend.read_view(|view| has_owned(view, &inventory, vm)) {
+            let remedy = format!("take it over through backup target {other}, or restore it under another name");
+            backend.read_view(|view| check_owner(view, &inventory, vm, &remedy))?;
+        }
     }
     Ok(())
 }

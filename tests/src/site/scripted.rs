@@ -69,12 +69,21 @@ pub async fn commands(sites: &Sites<'_>) -> Result<Value> {
 }
 
 pub async fn forgotten(sites: &Sites<'_>) -> Result<Value> {
-    let prepare = "tiny db; plasmavmc backup create db; plasmavmc backup target remove far --yes";
+    let prepare = "tiny db; plasmavmc backup create db; plasmavmc backup target remove far --yes
+        plasmavmc backup target add nas $LAB/nas; plasmavmc backup create db";
     sites.at_home(prepare).await?;
     sites.add_far_target().await?;
     sites.far_away("plasmavmc backup take-over --cluster-is-dead").await?;
     let url = format!("rest:http://{}:8000/", sites.cluster.lab()[sites.far].ipv4());
-    let steps = format!("SOON_S=30; plasmavmc backup target add far {url} --key-file key; soon is db paused");
+    let steps = format!(
+        "SOON_S=30; plasmavmc backup target add far {url} --key-file key; soon is db paused
+         plasmavmc vm delete db --force
+         soon refuses 'take it over through backup target far' plasmavmc backup restore db --target nas --start
+
+         # A target that is away prevents no restore. The first backup that reaches it pauses the VM.
+         mv repo away; plasmavmc backup restore db --target nas --start; mv away repo; soon is db running
+         refuses 'belongs to the cluster|was taken over' plasmavmc backup create db --target far; soon is db paused"
+    );
     sites.at_home(&steps).await?;
     Ok(json!({}))
 }
