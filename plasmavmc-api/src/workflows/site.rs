@@ -15,8 +15,8 @@ use plasmavmc_core::vms::lifecycle::{check_not_transferred, rejection};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, Transaction, new_operation_id};
 use plasmavmc_types::{
-    BackupManifest, Claim, DesiredPower, DiskTask, HostId, Network, OperationId, OperationKind, Reason, Repository,
-    SettingsRestore, ShortName, SiteAction, Task, TransferState, VmArrival, VmId, VmName, WorkflowKind,
+    BackupManifest, Claim, DesiredPower, DiskTask, HostId, Inventory, Network, OperationId, OperationKind, Reason,
+    Repository, SettingsRestore, ShortName, SiteAction, Task, TransferState, VmArrival, VmId, VmName, WorkflowKind,
 };
 
 use super::item::{ItemContext, PollResult};
@@ -71,6 +71,13 @@ impl SiteItem<'_> {
 
     fn repository(&self) -> Result<Repository, ApiError> {
         targets::repository(&self.item.backend, self.target.as_str())
+    }
+
+    async fn inventory(&self) -> Result<Inventory, ApiError> {
+        let repository = self.repository()?;
+        self.item
+            .run_interruptible(self.item.member.local.list_backups(&repository))
+            .await
     }
 
     async fn manifest(&self, backup: &str) -> Result<BackupManifest, ApiError> {
@@ -210,6 +217,12 @@ impl SiteItem<'_> {
             let is_take_over = workflow.is_some_and(|it| it.kind == WorkflowKind::TakeOver);
             Ok::<_, ApiError>((is_take_over, workflow.and_then(|it| sites::claimed_at_ms(it, vm))))
         })?;
+        // A reclaim has just written its claims, and may have no repository.
+        let inventory = if is_take_over {
+            Some(self.inventory().await?)
+        } else {
+            None
+        };
         self.item
             .commit(|view, _| {
                 let stored = view
@@ -221,9 +234,18 @@ impl SiteItem<'_> {
                 }
                 let was_away = is_take_over || stored.transfer().is_some();
                 let arrived_at_ms = was_away.then(|| claimed_at_ms.unwrap_or_else(wall_ms));
-                Ok(transfer::settle(view, vm, self.target, arrived_at_ms))
+                Ok(match &inventory {
+                    Some(inventory) => transfer::end_take_over(view, inventory, vm, self.target, arrived_at_ms),
+                    None => transfer::settle(view, vm, self.target, arrived_at_ms),
+                })
             })
-            .await
+            .await?;
+        if let Some(inventory) = &inventory {
+            self.view(|view| {
+                transfer::check_owner(view, inventory, vm, "it was claimed meanwhile, and stays stopped here")
+            })?;
+        }
+        Ok(())
     }
 
     async fn bring_disks(&self, arrival: &VmArrival, id: &str) -> Result<(), ApiError> {
@@ -327,10 +349,7 @@ impl SiteItem<'_> {
     }
 
     async fn release(&self, id: OperationId, state: &VmArrival) -> Result<(), ApiError> {
-        let inventory = self
-            .item
-            .run_interruptible(self.item.member.local.list_backups(&self.repository()?))
-            .await?;
+        let inventory = self.inventory().await?;
         match self.view(|view| transfer::release_claim(view, &inventory, id, state, wall_ms()))? {
             Some(claim) => self.write_claims(vec![claim]).await,
             None => Ok(()),

@@ -394,6 +394,21 @@ pub fn settle(view: &ClusterView, vm: VmId, target: &ShortName, arrived_at_ms: O
     })
 }
 
+/// The same at the end of a take-over. Copying the disks may have taken hours, in which another cluster may have claimed
+/// the VM. It is lost then, and cannot be started.
+pub fn end_take_over(
+    view: &ClusterView,
+    inventory: &Inventory,
+    vm: VmId,
+    target: &ShortName,
+    arrived_at_ms: Option<u64>,
+) -> Option<Transaction> {
+    match other_owner(view, inventory, vm) {
+        Some(owner) => lose_to(view, vm, target, owner),
+        None => settle(view, vm, target, arrived_at_ms),
+    }
+}
+
 /// What makes a VM run that has become this cluster's own.
 pub fn wake_action(view: &ClusterView, vm: VmId) -> OperationKind {
     // Only a user releases a VM that was started paused.

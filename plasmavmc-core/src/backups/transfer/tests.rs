@@ -169,6 +169,22 @@ fn a_repository_shows_a_loss_that_the_store_has_forgotten() {
 }
 
 #[test]
+fn a_vm_that_is_claimed_back_during_its_take_over_does_not_start() {
+    let claims = [claim(1, HOME, &[]), claim(2, FAR, &[1])];
+    for (claims, starts) in [(&claims[..1], true), (&claims[..], false)] {
+        let mut cluster = planned();
+        assert!(apply(&mut cluster, |view, vm, target| end_take_over(
+            view,
+            &with_claims(claims),
+            vm,
+            target,
+            None
+        )));
+        assert_eq!(may_start(&cluster), starts);
+    }
+}
+
+#[test]
 fn a_vm_is_released_only_with_a_backup_from_after_its_last_write() {
     let block = |cluster: &Cluster| block_starts(&cluster.view, vm_id(1), &name("nas"), true);
     let step = |cluster: &Cluster| next_hand_over_step(&cluster.view, vm_id(1), &name("nas")).unwrap();
