@@ -313,7 +313,18 @@ impl TakeOver {
             items.add_next_stage(self.subject(), self.action(SiteAction::Claim(claims)));
         }
         items.add_next_stage("settings", self.action(SiteAction::RestoreSettings(wanted)));
-        sites::add_arrivals(items, &self.target, arrivals.into_iter());
+        let starting = sites::starting_vms(&arrivals);
+        for (shown, (_, arrival)) in plan.vms.iter_mut().zip(&arrivals) {
+            if arrival.starts
+                && let Some(needed) = sites::absent_dependency(&draft, &starting, arrival.vm)
+            {
+                let name = draft.vm_name(needed);
+                shown
+                    .notes
+                    .push(format!("it starts once VM {name} runs in this cluster"));
+            }
+        }
+        sites::add_arrivals(items, &draft, &self.target, arrivals);
         Ok(())
     }
 

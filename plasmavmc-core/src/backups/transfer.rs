@@ -59,7 +59,7 @@ pub fn has_open_operation(view: &ClusterView, vm: VmId) -> bool {
     snapshots::disk_operations(view, vm).any(|(_, work)| matches!(work, DiskTask::Backup { .. }) || !work.only_reads())
 }
 
-fn is_running(vm: &VmView) -> bool {
+pub(crate) fn is_running(vm: &VmView) -> bool {
     vm.current_status()
         .is_some_and(|status| status.value.state == ObservedState::Running)
 }

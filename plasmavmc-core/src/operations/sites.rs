@@ -1,5 +1,7 @@
 //! The items of hand-overs, reclaims and take-overs. [`crate::backups::transfer`] has the states that they lead through.
 
+use std::collections::BTreeSet;
+
 use plasmavmc_types::{
     DiskTask, Inventory, OperationKind, Reason, ShortName, SiteAction, SiteTransfer, TransferState, VmArrival, VmId,
     VmRecord, WorkAction, Workflow, WorkflowKind,
@@ -7,7 +9,7 @@ use plasmavmc_types::{
 
 use super::workflow::WorkflowBuilder;
 use crate::backups::faults::is_damaged;
-use crate::backups::transfer::{check_can_leave, new_claims, other_owner, should_run};
+use crate::backups::transfer::{check_can_leave, is_running, new_claims, other_owner, should_run};
 use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, check_not_transferred, is_paused, rejection};
 
@@ -142,11 +144,8 @@ impl Reclaim<'_> {
                 .flat_map(|it| new_claims(view, inventory, id, it, self.now_ms));
             items.add_next_stage(&subject, site(SiteAction::Claim(claims.collect())));
         }
-        add_arrivals(
-            &mut items,
-            self.target,
-            arrivals.into_iter().map(|it| (view.vm_name(it.vm), it)),
-        );
+        let named = arrivals.into_iter().map(|it| (view.vm_name(it.vm), it));
+        add_arrivals(&mut items, view, self.target, named.collect());
         Ok(items.build(WorkflowKind::Reclaim, subject, 1))
     }
 }
@@ -167,17 +166,49 @@ pub fn subject(mut names: Vec<String>) -> String {
     }
 }
 
-/// No VM waits for the start of the one before, unless it depends on it.
+/// A VM that this one needs, directly or not, and that will not run when those in `starting` have been started: it
+/// belongs to another cluster, or is stopped.
+pub fn absent_dependency(view: &ClusterView, starting: &BTreeSet<VmId>, vm: VmId) -> Option<VmId> {
+    let mut seen = BTreeSet::from([vm]);
+    let mut waiting = vec![vm];
+    while let Some(vm) = waiting.pop() {
+        for needed in view.vm_record(vm).iter().flat_map(|it| &it.spec().depends_on) {
+            let id = needed.vm;
+            if view.vm_record(id).is_none_or(VmRecord::is_deleted) || !seen.insert(id) {
+                continue;
+            }
+            let stored = &view.vms[&id];
+            if starting.contains(&id) {
+                waiting.push(id);
+            } else if stored.transfer().is_some() || !stored.is_desired_on() {
+                return Some(id);
+            } else if !is_running(stored) {
+                waiting.push(id);
+            }
+        }
+    }
+    None
+}
+
+pub fn starting_vms(arrivals: &[(String, VmArrival)]) -> BTreeSet<VmId> {
+    let starting = arrivals.iter().filter(|(_, arrival)| arrival.starts);
+    starting.map(|(_, arrival)| arrival.vm).collect()
+}
+
+/// No VM waits for the start of the one before, unless it depends on it. The workflow does not wait for a VM that has an
+/// [`absent_dependency`], because it would hold up the take-over of that one. `view` has all VMs that arrive.
 pub fn add_arrivals(
     items: &mut WorkflowBuilder<'_>,
+    view: &ClusterView,
     target: &ShortName,
-    arrivals: impl Iterator<Item = (String, VmArrival)>,
+    arrivals: Vec<(String, VmArrival)>,
 ) {
+    let starting = starting_vms(&arrivals);
     let mut started = Vec::new();
     for (name, arrival) in arrivals {
-        let starts = arrival.starts;
+        let is_awaited = arrival.starts && absent_dependency(view, &starting, arrival.vm).is_none();
         let item = items.add_next_stage(&name, WorkAction::Site(target.clone(), SiteAction::TakeOver(arrival)));
-        started.extend(starts.then_some((name, item.id)));
+        started.extend(is_awaited.then_some((name, item.id)));
     }
     for (name, operation) in started {
         items.add_next_stage(name, WorkAction::Await { operation });

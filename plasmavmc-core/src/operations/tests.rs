@@ -80,7 +80,7 @@ fn a_vm_that_does_not_arrive_from_another_site_keeps_no_other_one_down() {
             may_discard: false,
         };
         let arrivals = [2, 4].map(vm_id).map(|vm| (view.vm_name(vm), arrival(vm)));
-        sites::add_arrivals(&mut items, &"far".parse().unwrap(), arrivals.into_iter());
+        sites::add_arrivals(&mut items, view, &"far".parse().unwrap(), arrivals.into());
         items.build(plasmavmc_types::WorkflowKind::TakeOver, "2 VMs", 1)
     });
     for trouble in ["take over vm2", "start vm2"] {
@@ -90,6 +90,17 @@ fn a_vm_that_does_not_arrive_from_another_site_keeps_no_other_one_down() {
         );
     }
     assert!(trace(take_over, "take over vm2", true).starts_with("take over vm2 => "));
+}
+
+#[test]
+fn a_take_over_waits_for_no_vm_whose_dependency_does_not_come_along() {
+    let view = shop().with_power_off(2).view;
+    let absent = |starting: &[u32]| {
+        let starting = starting.iter().copied().map(vm_id).collect();
+        sites::absent_dependency(&view, &starting, vm_id(1))
+    };
+    assert_eq!(absent(&[1, 3]), Some(vm_id(2)));
+    assert_eq!(absent(&[1, 2, 3]), None);
 }
 
 fn restart_on_h2() -> plans::ColdMigrationSteps {

@@ -45,6 +45,8 @@ pub enum Case {
     Commands,
     /// The home has forgotten that it owned a VM which was taken over.
     Forgotten,
+    /// Two VMs that have changed at the far site come home, the dependent one first.
+    WayHome,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -84,6 +86,7 @@ pub fn run(options: &Options) -> Result<Value> {
             Case::Attack => scripted::attack(&sites).await,
             Case::Commands => scripted::commands(&sites).await,
             Case::Forgotten => scripted::forgotten(&sites).await,
+            Case::WayHome => scripted::way_home(&sites).await,
         }
     })
 }

@@ -88,6 +88,20 @@ pub async fn forgotten(sites: &Sites<'_>) -> Result<Value> {
     Ok(json!({}))
 }
 
+pub async fn way_home(sites: &Sites<'_>) -> Result<Value> {
+    let leave = "tiny db; tiny web --depends-on db; plasmavmc backup hand-over web; plasmavmc backup hand-over db";
+    sites.at_home(leave).await?;
+    sites.add_far_target().await?;
+    let visit = "plasmavmc backup take-over --copy-first
+        plasmavmc backup hand-over web; plasmavmc backup hand-over db";
+    sites.far_away(visit).await?;
+    let come_home = "says 'starts once VM db runs' plasmavmc backup take-over web --timeout 60s
+        plasmavmc backup take-over db
+        is db running; soon is web running";
+    sites.at_home(come_home).await?;
+    Ok(json!({}))
+}
+
 pub async fn rehearsal(sites: &Sites<'_>) -> Result<Value> {
     let prepare = r#"plasmavmc network create backend
         micro db --nic network=backend --ready-when port:80

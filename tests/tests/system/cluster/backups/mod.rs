@@ -124,6 +124,11 @@ mod slow {
     }
 
     #[test]
+    fn vms_come_home_in_any_order_as_the_far_site_has_left_them() {
+        on_two_sites(site::Case::WayHome);
+    }
+
+    #[test]
     fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         typed(
             false,
