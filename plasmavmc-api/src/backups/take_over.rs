@@ -7,7 +7,9 @@ use std::cmp::Reverse;
 use futures::{StreamExt, TryStreamExt, stream};
 use plasmavmc_core::admission::stand_ins::draft_networks;
 use plasmavmc_core::backups::restored::{self, RestoreMode};
-use plasmavmc_core::backups::take_over::{SelectedVm, Selection, file_notes, lan_notes};
+use plasmavmc_core::backups::take_over::{
+    SelectedVm, Selection, detach_outdated_disks, file_notes, lan_notes, return_notes,
+};
 use plasmavmc_core::backups::{boot_test, rehearsal, transfer};
 use plasmavmc_core::operations::sites;
 use plasmavmc_core::operations::workflow::{WorkflowBuilder, check_admission};
@@ -25,7 +27,7 @@ use plasmavmc_types::{
 
 use super::restore::{check_disks_fit, plan_new_vm, read_manifest};
 use super::service::list;
-use super::settings;
+use super::{format_mib, settings};
 use crate::{ApiError, Backend, LocalHost};
 
 /// Each needs a process with the index of the repository.
@@ -352,8 +354,14 @@ impl TakeOver {
                 return refuse("the host with its old disks is offline");
             }
             if check_disks_fit(draft, &disks, saved).is_err() {
-                return refuse("it has other or larger disks now than it had here: delete the old VM first");
+                let describe = |(name, bytes): (&String, &u64)| format!("{name} ({})", format_mib(*bytes));
+                let disks = Vec::from_iter(saved.sizes.iter().map(describe)).join(", ");
+                return refuse(&format!(
+                    "its backup has the disks {disks}: add or grow them here first"
+                ));
             }
+            // The workflow commits this. Here it only has to be possible.
+            drop(detach_outdated_disks(draft, record, vm.record.spec())?);
             if let Some(why) =
                 snapshots::space::check_restore(draft, disks.host, record.spec(), saved.backup.data_bytes)
             {
@@ -366,7 +374,8 @@ impl TakeOver {
                 may_discard: self.options.discard_undo,
             };
             snapshots::consent::check(draft, id, &work)?;
-            notes.push("it keeps its settings here. Its old disks stay for a day, as the snapshot undo".to_owned());
+            notes.extend(return_notes(record.spec(), vm.record.spec()));
+            notes.push("its old disks stay for a day, as the snapshot undo".to_owned());
             let points = snapshots::restore_points(draft, id);
             notes.extend(
                 points

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use plasmavmc_core::admission::subnets::check_conflicts;
 use plasmavmc_core::backups::restored::RestoreMode;
+use plasmavmc_core::backups::take_over::detach_outdated_disks;
 use plasmavmc_core::backups::transfer::{self, HandOverStep};
 use plasmavmc_core::backups::{plans_for_vm, rehearsal};
 use plasmavmc_core::operations::action::VmAction;
@@ -263,8 +264,15 @@ impl SiteItem<'_> {
             self.create_from_backup(vm, &self.item.record.subject.parse()?, id, work)
                 .await?;
         } else if self.view(|view| matches!(transfer::state(view, vm), Some(TransferState::Returning { .. }))) {
+            let saved = settings::backed_up_vm_record(&self.manifest(id).await?)?;
             let stop = VmActionRequest::for_vm(vm, OperationKind::Stop { force: true });
             self.item.run_vm_action(new_operation_id(), stop).await?;
+            self.item
+                .commit(|view, _| match view.vm_record(vm) {
+                    Some(record) => Ok(detach_outdated_disks(view, record, saved.spec())?),
+                    None => Ok(None),
+                })
+                .await?;
             self.run_on_disks(
                 vm,
                 DiskTask::Restore {

@@ -5,10 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    Author, Backup, DiskLocation, Inventory, NicNetwork, Owner, Reason, ShortName, VmId, VmRecord, VmSpec,
+    Author, Backup, Disk, DiskLocation, Inventory, NicNetwork, Owner, Reason, ShortName, VmId, VmRecord, VmSpec,
 };
 
 use super::{backup_state, transfer};
+use crate::replicas::join_with_and;
+use crate::replicas::record::{check_disk_change, check_no_leftover_replica};
+use crate::stored::Key;
+use crate::transaction::Transaction;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
 
@@ -268,6 +272,68 @@ impl<'a> Selection<'a> {
         });
         damage.into_iter().chain(forgery).chain(future)
     }
+}
+
+/// The disks of a VM that comes back which it did not have in the other cluster. Their data is from before it left.
+fn outdated_disks(here: &VmSpec, saved: &VmSpec) -> Vec<ShortName> {
+    let is_gone = |disk: &&Disk| disk.own_volume().is_some() && saved.disks.iter().all(|it| it.name != disk.name);
+    here.disks
+        .iter()
+        .filter(is_gone)
+        .map(|disk| disk.name.clone())
+        .collect()
+}
+
+/// Removes those disks from the VM, and keeps their volumes. Beside newer disks they could damage the guest's data, as
+/// old members of a mirror. `None`: there are none.
+pub fn detach_outdated_disks(
+    view: &ClusterView,
+    record: &VmRecord,
+    saved: &VmSpec,
+) -> Result<Option<Transaction>, Rejection> {
+    let outdated = outdated_disks(record.spec(), saved);
+    if outdated.is_empty() {
+        return Ok(None);
+    }
+    let refuse = |why: String| {
+        let names = join_with_and(&Vec::from_iter(outdated.iter().map(ToString::to_string)));
+        let message = format!("its backup lacks disk {names}, which cannot be removed from the VM here: {why}");
+        rejection(Reason::TakeOverBlocked, message)
+    };
+    let spec = record.spec().edit(|fields| {
+        fields.disks.retain(|disk| !outdated.contains(&disk.name));
+        fields.boot_order.retain(|name| !outdated.contains(name));
+    });
+    let spec = spec.map_err(|invalid| refuse(invalid.to_string()))?;
+    if let Some(why) = check_disk_change(view, record.id(), &spec) {
+        return Err(refuse(format!("the disks {why}")));
+    }
+    check_no_leftover_replica(view, record.id(), &spec)?;
+    let next = record.with_spec(spec).map_err(|invalid| refuse(invalid.to_string()))?;
+    let key = Key::VmRecord(record.id());
+    let write = Transaction::new().expect(key.clone(), view.revision_of(&key));
+    Ok(Some(write.update_vm(record, next)))
+}
+
+/// How a VM that comes back differs from what it was in the other cluster.
+pub fn return_notes(here: &VmSpec, saved: &VmSpec) -> Vec<String> {
+    let [ours, theirs] = [here, saved].map(|spec| serde_json::to_value(spec).unwrap_or_default());
+    let names = [&ours, &theirs].into_iter().filter_map(|it| it.as_object());
+    let names = BTreeSet::from_iter(names.flat_map(|it| it.keys().cloned()));
+    // Disks always differ in their pools and images.
+    let differs = |name: &String| name != "disks" && ours.get(name) != theirs.get(name);
+    let different = Vec::from_iter(names.into_iter().filter(differs));
+    let settings = if different.is_empty() {
+        "it keeps its settings here".to_owned()
+    } else {
+        format!(
+            "it keeps its settings here, although its backup differs in {}",
+            join_with_and(&different)
+        )
+    };
+    let removed = |name| format!("its backup lacks disk {name}, so that is removed from the VM. Its volume is kept");
+    let disks = outdated_disks(here, saved).into_iter().map(removed);
+    [settings].into_iter().chain(disks).collect()
 }
 
 /// The files that a VM names by their paths, and that no backup has.

@@ -93,11 +93,12 @@ pub async fn way_home(sites: &Sites<'_>) -> Result<Value> {
     sites.at_home(leave).await?;
     sites.add_far_target().await?;
     let visit = "plasmavmc backup take-over --copy-first
+        plasmavmc vm stop db --force; plasmavmc vm update db --remove b --memory 96M; plasmavmc vm start db
         plasmavmc backup hand-over web; plasmavmc backup hand-over db";
     sites.far_away(visit).await?;
     let come_home = "says 'starts once VM db runs' plasmavmc backup take-over web --timeout 60s
-        plasmavmc backup take-over db
-        is db running; soon is web running";
+        plasmavmc backup take-over db >plan 2>&1; grep 'differs in.*memory_mb' plan; grep 'lacks disk b' plan
+        is db running; soon is web running; [[ $(plasmavmc vm get db) != *name=b* ]]; ls $POOL/db-b.*";
     sites.at_home(come_home).await?;
     Ok(json!({}))
 }

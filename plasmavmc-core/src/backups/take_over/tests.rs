@@ -97,6 +97,39 @@ fn a_repeated_take_over_does_not_bring_back_what_was_deleted_since() {
 }
 
 #[test]
+fn a_vm_comes_back_without_the_disks_that_its_backup_lacks() {
+    use crate::samples::Cluster;
+    use crate::snapshots::tests::disk;
+
+    let cluster = Cluster::with_hosts(1).with_custom_vm(1, |fields| {
+        fields.disks = vec![disk("root"), disk("logs")];
+        fields.boot_order = vec![name("logs"), name("root")];
+    });
+    let record = cluster.view.vm_record(vm_id(1)).unwrap();
+    assert_eq!(detach_outdated_disks(&cluster.view, record, record.spec()), Ok(None));
+    assert_eq!(
+        return_notes(record.spec(), record.spec()),
+        ["it keeps its settings here"]
+    );
+
+    let saved = record.spec().edit(|fields| {
+        fields.disks.pop();
+        fields.boot_order.remove(0);
+        fields.vcpus += 1;
+    });
+    let saved = saved.unwrap();
+    let notes = return_notes(record.spec(), &saved);
+    assert!(
+        notes[0].ends_with("boot_order and vcpus") && notes[1].contains("disk logs"),
+        "{notes:?}"
+    );
+    let mut view = cluster.view.clone();
+    let write = detach_outdated_disks(&view, record, &saved).unwrap().unwrap();
+    assert!(write.apply_to(&mut view, 900));
+    assert_eq!(view.vm_record(vm_id(1)).unwrap().spec().disks, saved.disks);
+}
+
+#[test]
 fn among_several_clusters_a_person_chooses() {
     check(
         &[
