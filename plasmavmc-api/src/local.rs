@@ -22,6 +22,8 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
     fn all_telemetry(&self) -> Vec<(String, api::agent::Telemetry)>;
     /// Works without a quorum. Returns how many guests still execute; `None` if the host agent does not answer.
     async fn power_off_guests(&self, until_ms: u64) -> Option<usize>;
+    /// Works without a quorum. Does nothing unless the guest runs on this host.
+    async fn pause_guest(&self, vm: VmId) -> Result<(), ApiError>;
     /// With the certificates and the proxy of this host. `None`: the URL is not valid.
     fn http_client(&self, url: &str, timeout: Duration) -> Option<ureq::Agent>;
     fn has_pool(&self, pool: &PoolName) -> bool;

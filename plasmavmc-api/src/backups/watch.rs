@@ -12,7 +12,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::TakeOverOptions;
 use plasmavmc_store::clock::{next_tick, wall_ms};
 use plasmavmc_store::{Transaction, new_operation_id, task};
-use plasmavmc_types::{BackupTarget, Inventory, OperationError, ShortName, TargetOutage, Task};
+use plasmavmc_types::{BackupTarget, Inventory, OperationError, ShortName, TargetOutage, Task, VmId};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -20,20 +20,20 @@ use super::restore::read_manifest;
 use super::service::list;
 use super::settings::{backed_up_plans, backed_up_vms};
 use super::take_over::TakeOver;
+use super::targets::repository;
 use crate::one_line::one_line;
 use crate::{ApiError, Backend, Member};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs one task for each target, because any of them may hang.
 pub async fn run(member: Arc<Member>) {
-    while member.backend.catch_up().await.is_err() {
-        sleep_until(next_tick(POLL_INTERVAL)).await;
-    }
     // Anything may have happened while this server was down. A target that is added later was just opened, and waits
     // unless it has had VMs of this cluster.
     let (mut tasks, mut is_start) = (BTreeMap::new(), true);
     loop {
+        let has_caught_up = !is_start || member.backend.catch_up().await.is_ok();
         let targets = member.backend.read_view(|view| {
             Vec::from_iter(
                 view.backup_targets
@@ -50,23 +50,69 @@ pub async fn run(member: Arc<Member>) {
                 AbortOnDropHandle::new(task::spawn(watch_target(Arc::clone(&member), name, last)))
             });
         }
-        is_start = false;
+        is_start = !has_caught_up;
         sleep_until(next_tick(POLL_INTERVAL)).await;
     }
 }
 
-async fn watch_target(member: Arc<Member>, name: ShortName, mut last: Option<Instant>) {
+async fn watch_target(member: Arc<Member>, name: ShortName, last: Option<Instant>) {
+    tokio::join!(
+        watch_with_quorum(&member, &name, last),
+        watch_without_quorum(&member, &name)
+    );
+}
+
+/// A host that has survived the rest of its cluster keeps running its VMs without HA, and cannot record that they were
+/// taken over. So it pauses them by itself. The loss is recorded once the quorum is back.
+async fn watch_without_quorum(member: &Member, name: &ShortName) {
+    let backend = &member.backend;
+    let mut has_unrecorded_loss = false;
+    loop {
+        sleep_until(next_tick(QUORUM_CHECK_INTERVAL)).await;
+        let mut vms = backend.read_view(|view| Vec::from_iter(view.vms.keys().copied()));
+        vms.retain(|vm| member.local.runs_vm(*vm));
+        let checked = if !vms.is_empty() && backend.catch_up().await.is_err() {
+            let paused = task::boxed(pause_lost_vms(member, name, vms)).await;
+            paused.map(|has_lost| has_unrecorded_loss |= has_lost)
+        } else if has_unrecorded_loss {
+            let looked = task::boxed(look(member, name)).await;
+            looked.map(|()| has_unrecorded_loss = false)
+        } else {
+            Ok(())
+        };
+        if let Err(error) = checked {
+            tracing::warn!(backup_target = %name, %error, "failed to check whether VMs were taken over");
+        }
+    }
+}
+
+/// Returns whether another cluster has taken any of these VMs.
+async fn pause_lost_vms(member: &Member, name: &ShortName, mut vms: Vec<VmId>) -> Result<bool, ApiError> {
+    let before = member.backend.read_view(ClusterView::clone);
+    let repository = repository(&member.backend, name.as_str())?;
+    let inventory = member.local.list_backups(&repository).await?;
+    vms.retain(|vm| transfer::taken_by(&before, &inventory, *vm, name).is_some());
+    for vm in vms.iter().copied() {
+        match member.local.pause_guest(vm).await {
+            Ok(()) => tracing::warn!(%vm, "the VM is paused, because another cluster has taken it over"),
+            Err(error) => tracing::warn!(%vm, %error, "failed to pause a VM that another cluster has taken over"),
+        }
+    }
+    Ok(!vms.is_empty())
+}
+
+async fn watch_with_quorum(member: &Member, name: &ShortName, mut last: Option<Instant>) {
     let backend = &member.backend;
     loop {
         sleep_until(next_tick(POLL_INTERVAL)).await;
         let interval = backend
-            .read_view(|view| watch::interval_ms(view, &name, backend.host))
+            .read_view(|view| watch::interval_ms(view, name, backend.host))
             .map(Duration::from_millis);
         if interval.is_none_or(|interval| last.is_some_and(|last| last.elapsed() < interval)) {
             continue;
         }
         let begun = Instant::now();
-        let failure = task::boxed(look(&member, &name)).await.err().map(OperationError::from);
+        let failure = task::boxed(look(member, name)).await.err().map(OperationError::from);
         let outage = failure.as_ref().map(|error| TargetOutage {
             host: backend.host,
             error: OperationError {
@@ -76,7 +122,7 @@ async fn watch_target(member: Arc<Member>, name: ShortName, mut last: Option<Ins
         });
         // Without a quorum, it is repeated.
         if !failure.as_ref().is_some_and(is_transient_error)
-            && record(backend, &name, |it| it.unreachable.clone_from(&outage))
+            && record(backend, name, |it| it.unreachable.clone_from(&outage))
                 .await
                 .is_ok()
         {

@@ -28,7 +28,9 @@ use plasmavmc_disks::backup_worker::{BackupWorker, WorkerSetup};
 use plasmavmc_identity::Keyring;
 use plasmavmc_images::catalogue::Catalogue;
 use plasmavmc_images::import::SourceFormat;
+use plasmavmc_kvm::machine::QemuPhase;
 use plasmavmc_proto::api;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{BackupManifest, Claim, Inventory, PoolName, Repository, Role, VmDefaults, VmId};
 use tonic::Streaming;
 
@@ -125,6 +127,18 @@ impl LocalHost for LocalNode {
             Some(departure) => departure.request(until_ms).await,
             None => Some(0),
         }
+    }
+
+    async fn pause_guest(&self, vm: VmId) -> Result<(), ApiError> {
+        let Ok(machine) = self.consoles.machine(vm) else {
+            return Ok(());
+        };
+        let is_running = matches!(machine.state().borrow().phase, QemuPhase::Running);
+        if is_running {
+            let paused = machine.pause().await;
+            paused.map_err(|error| ApiError::Internal(error_chain(&error)))?;
+        }
+        Ok(())
     }
 
     fn http_client(&self, url: &str, timeout: Duration) -> Option<ureq::Agent> {

@@ -47,6 +47,8 @@ pub enum Case {
     Forgotten,
     /// Two VMs that have changed at the far site come home, the dependent one first.
     WayHome,
+    /// One host of the home survives, without a quorum.
+    Survivor,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -69,7 +71,10 @@ struct Sites<'a> {
 
 /// Returns the figures of a case. Whatever is wrong with a guest or a command fails it.
 pub fn run(options: &Options) -> Result<Value> {
-    let home_hosts = if matches!(options.case, Case::Fires | Case::HandOvers | Case::SlowLink) {
+    let home_hosts = if matches!(
+        options.case,
+        Case::Fires | Case::HandOvers | Case::SlowLink | Case::Survivor
+    ) {
         3
     } else {
         1
@@ -87,6 +92,7 @@ pub fn run(options: &Options) -> Result<Value> {
             Case::Commands => scripted::commands(&sites).await,
             Case::Forgotten => scripted::forgotten(&sites).await,
             Case::WayHome => scripted::way_home(&sites).await,
+            Case::Survivor => moves::survivor(&sites).await,
         }
     })
 }

@@ -257,3 +257,26 @@ async fn with_a_killed_server(sites: &Sites<'_>, host: usize, command: &str, ran
         .await?;
     Ok(!is_finished(&operation))
 }
+
+pub async fn survivor(sites: &Sites<'_>) -> Result<Value> {
+    let create = "tiny db --replicas 1 --ha off --prefer-host h1; plasmavmc backup create db >&2";
+    let id = sites.at_home(create).await?.trim().to_owned();
+    ensure!(sites.cluster.client(0)?.get_vm(&id).await?.host == sites.cluster.host_name(0));
+    for host in 1..sites.far {
+        sites.cluster.lab()[host].power_cut()?;
+    }
+    sites.add_far_target().await?;
+    sites.far_away("plasmavmc backup take-over --cluster-is-dead").await?;
+    // The guest writes to its disks five times a second.
+    let is_still = format!(
+        r#"state() {{ cat $POOL/*.{id} | cksum; }}
+         is_still() {{ local before=$(state); sleep 3; [[ $(state) == "$before" ]]; }}
+         SOON_S=60; soon is_still"#
+    );
+    sites.at_home(&is_still).await?;
+    sites.cluster.boot_host(1)?;
+    sites
+        .at_home("soon says 'db was taken over' plasmavmc cluster status; is db paused")
+        .await?;
+    Ok(json!({}))
+}

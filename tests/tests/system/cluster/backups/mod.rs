@@ -129,6 +129,11 @@ mod slow {
     }
 
     #[test]
+    fn a_host_without_a_quorum_pauses_a_vm_that_was_taken_over() {
+        on_two_sites(site::Case::Survivor);
+    }
+
+    #[test]
     fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         typed(
             false,
