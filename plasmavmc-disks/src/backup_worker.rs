@@ -412,6 +412,7 @@ mod tests {
             plan: String::new(),
             consistency: String::new(),
             created_at_ms: 0,
+            sequence: 0,
             data_bytes: 0,
             added_bytes: 0,
             author: None,

@@ -200,6 +200,8 @@ pub struct Backup {
     pub plan: String,
     pub consistency: String,
     pub created_at_ms: u64,
+    /// Higher than that of the backups which the repository had when this one began. A clock may have gone back since.
+    pub sequence: u64,
     /// The total size of all non-empty blocks.
     pub data_bytes: u64,
     /// What it has added to the repository.

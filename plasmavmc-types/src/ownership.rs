@@ -84,7 +84,13 @@ impl Inventory {
     /// A backup from the future comes first, so that it is never taken for the newest one.
     pub fn sort(&mut self, now_ms: u64) {
         self.backups
-            .sort_by_key(|it| (!it.is_from_the_future(now_ms), it.state_at_ms()));
+            .sort_by_key(|it| (!it.is_from_the_future(now_ms), it.sequence, it.state_at_ms()));
+    }
+
+    /// If a forger has used up the numbers, all later backups share the highest one, and their times decide.
+    pub fn next_sequence(&self) -> u64 {
+        let highest = self.backups.iter().map(|it| it.sequence).max();
+        highest.unwrap_or(0).saturating_add(1)
     }
 
     pub fn claims_of(&self, vm: VmId) -> impl Iterator<Item = &Claim> {

@@ -39,6 +39,7 @@ pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
         }),
         claim: tag("claim").and_then(|id| id.parse().ok()),
         received_at_ms: None,
+        sequence: tag("sequence").and_then(|number| number.parse().ok()).unwrap_or(0),
         plan: tag("plan").unwrap_or_default().to_owned(),
         consistency: tag("consistency").unwrap_or_default().to_owned(),
         created_at_ms: snapshot.time.timestamp().as_millisecond().try_into().ok()?,

@@ -234,6 +234,7 @@ fn new_snapshot(new: &NewBackup, inventory: &Inventory) -> SnapshotFile {
         format!("consistency={}", new.consistency),
         format!("cluster={}", new.author.cluster),
         format!("host={}", new.author.host),
+        format!("sequence={}", inventory.next_sequence()),
     ];
     tags.extend(new.plan.as_ref().map(|plan| format!("plan={plan}")));
     tags.extend(

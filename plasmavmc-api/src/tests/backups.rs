@@ -94,6 +94,7 @@ fn a_shorter_retention_says_what_it_costs_and_needs_consent() {
     set_plan(&mut view, &plan_change(&[], |plan| plan.keep_daily = 14));
     let of_day = |(day, plan): (u64, &str)| Backup {
         id: day.to_string(),
+        sequence: day,
         vm: samples::vm_id(1),
         name: String::new(),
         plan: plan.to_owned(),
@@ -202,6 +203,7 @@ fn backup_of_db(old: &ClusterView) -> BackupManifest {
             plan: String::new(),
             consistency: String::new(),
             created_at_ms: 0,
+            sequence: 0,
             data_bytes: 0,
             added_bytes: 0,
             author: None,

@@ -87,6 +87,19 @@ fn a_backup_that_a_wrong_clock_has_dated_is_not_the_newest() {
 }
 
 #[test]
+fn a_backup_from_after_a_clock_has_gone_back_is_the_newest() {
+    let mut inventory = Inventory::default();
+    for at_ms in [50, 10] {
+        let sequence = inventory.next_sequence();
+        inventory.backups.push(Backup {
+            sequence,
+            ..backup(at_ms, FAR, None)
+        });
+    }
+    check(&inventory.backups, &[], None, Some(("10", true)));
+}
+
+#[test]
 fn a_repeated_take_over_does_not_bring_back_what_was_deleted_since() {
     check(
         &[backup(10, FAR, None), backup(20, HOME, Some(1))],

@@ -31,6 +31,7 @@ pub fn backup(at_ms: u64, cluster: u32, claim: Option<u32>) -> Backup {
         plan: "often".to_owned(),
         consistency: String::new(),
         created_at_ms: at_ms,
+        sequence: 0,
         data_bytes: 0,
         added_bytes: 0,
         author: Some(by(cluster)),
