@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use plasmavmc_types::{
-    Decision, DiskLocation, HostId, HostInfo, PoolName, Reason, VmId, VmRecord, Volume, is_plain_name, parse_nfs_export,
+    Decision, DiskLocation, HostId, HostInfo, PoolName, Reason, VmId, VmRecord, Volume, is_file_of_vm, is_plain_name,
+    parse_nfs_export,
 };
 
 use crate::admission::AdmissionError;
@@ -400,6 +401,17 @@ pub fn desired_on_host(
     desired
 }
 
+/// Whether a staged or replaced file with this name and tag may belong to another cluster. NFS exports and Ceph pools
+/// have one owner, but nothing keeps two clusters from sharing a directory.
+pub fn may_be_foreign(view: &ClusterView, pool: &PoolName, name: &str, tag: &str) -> bool {
+    if !view.is_shared_pool(pool) || view.remote_storage(pool).is_some() {
+        return false;
+    }
+    let mut vms = view.vms.keys().chain(view.kept_disks.keys());
+    let mut operations = view.operations.keys();
+    !vms.any(|vm| is_file_of_vm(name, *vm)) && !operations.any(|id| crate::snapshots::tag(*id) == tag)
+}
+
 #[cfg(test)]
 mod tests {
     use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, DiskTask, HostName, OperationState, ShortName};
@@ -410,6 +422,22 @@ mod tests {
 
     fn fast() -> PoolName {
         PoolName::new("fast").unwrap()
+    }
+
+    #[test]
+    fn in_a_shared_directory_only_the_staged_files_of_a_known_vm_or_operation_are_ours() {
+        let shared = Cluster::with_hosts(0).with_host(1, |fields| {
+            fields.facts.pools = vec![fast()];
+            fields.facts.shared_pools = vec![fast()];
+        });
+        let cluster = with_work(with_disk(shared, 1, 1), OperationState::Done, DiskTask::Import);
+        let is_foreign = |pool: &str, vm, operation| {
+            let tag = crate::snapshots::tag(operation_id(operation));
+            let name = format!("root.{}.next-{tag}", vm_id(vm));
+            may_be_foreign(&cluster.view, &pool.parse().unwrap(), &name, &tag)
+        };
+        assert!(is_foreign("fast", 9, 9));
+        assert!(!is_foreign("fast", 1, 9) && !is_foreign("fast", 9, 1) && !is_foreign("local", 9, 9));
     }
 
     fn at(directory: &str) -> PoolRecord {

@@ -12,7 +12,7 @@ use std::io;
 
 use crate::content::DiskWriter;
 use plasmavmc_core::operations::replace::pending_rename;
-use plasmavmc_core::pools::is_caretaker;
+use plasmavmc_core::pools::{is_caretaker, may_be_foreign};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{disk_space, snapshots};
 use plasmavmc_kvm::images::layers;
@@ -234,7 +234,7 @@ impl DiskManager {
     }
 
     /// Removes the files of operations that have ended without a commit, and replaced files that are no longer kept.
-    /// It leaves a pool that has a caretaker to that host.
+    /// It leaves a pool that has a caretaker to that host, and the files of another cluster alone.
     pub async fn remove_stale_files(&self) {
         for (pool, place) in self.context.pools().locations() {
             let is_left_to_another = |view: &ClusterView| {
@@ -253,7 +253,12 @@ impl DiskManager {
                     let needed = self.with_view(snapshots::needed_tags);
                     // A value that cannot be read may name any of them.
                     let knows_all = self.context.cache.unreadable_count() == 0;
-                    staged.retain(|(_, tag)| knows_all && !needed.contains(tag));
+                    staged.retain(|(path, tag)| {
+                        let name = path.file_name().unwrap_or_default().to_string_lossy();
+                        knows_all
+                            && !needed.contains(tag)
+                            && !self.with_view(|view| may_be_foreign(view, &pool, &name, tag))
+                    });
                 }
                 for (path, _) in staged {
                     driver.remove_staged(&path).await?;
