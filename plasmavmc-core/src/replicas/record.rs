@@ -241,6 +241,15 @@ pub fn detached_volumes(view: &ClusterView, vm: VmId) -> BTreeSet<Volume> {
         .unwrap_or_default()
 }
 
+/// The removed volumes whose copies a host may delete when the primary has them too, after it has seen that its VM has
+/// the volumes `current`. `had` are those that it has seen before, and those that it could delete until now.
+///
+/// A primary keeps its copy, also once it is a replica again. The next primary may have been out of sync at the removal,
+/// so that it has a file of that name proves nothing.
+pub fn expendable_volumes(is_primary: bool, had: &BTreeSet<Volume>, current: &BTreeSet<Volume>) -> BTreeSet<Volume> {
+    if is_primary { BTreeSet::new() } else { had - current }
+}
+
 /// Whether two specifications write to the same files, of the same sizes.
 pub fn have_same_disks(old: &VmSpec, new: &VmSpec) -> bool {
     let sizes = |spec: &VmSpec| BTreeSet::from_iter(spec.writable_disks().map(|it| (it.name.clone(), it.size_mb)));

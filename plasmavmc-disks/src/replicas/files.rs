@@ -45,12 +45,15 @@ const SWITCH_FILE: &str = "switch";
 const DISCARD_FILE: &str = "discard";
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReplicaIdFile {
     host: HostId,
     copy: ReplicaEpoch,
     /// Tells a disk that was added to the VM from one whose file is lost. `None`: all disks.
     volumes: Option<BTreeSet<Volume>>,
+    /// See [`record::expendable_volumes`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    expendable: BTreeSet<Volume>,
 }
 
 /// Where the replica is, or would be.
@@ -221,8 +224,23 @@ impl ReplicaFiles {
     async fn id_with_other_disks(&self) -> Result<Option<ReplicaEpoch>, KeeperError> {
         let identity = self.run_blocking(Self::read_id_file).await?;
         Ok(identity
-            .filter(|it| it.host == self.deps.host && it.volumes != Some(self.spec.own_volumes()))
+            .filter(|it| it.host == self.deps.host && *it != self.next_id_file(it.copy, Some(it)))
             .map(|it| it.copy))
+    }
+
+    fn next_id_file(&self, copy: ReplicaEpoch, old: Option<&ReplicaIdFile>) -> ReplicaIdFile {
+        let host = self.deps.host;
+        let primary = self.deps.cache.read(|view| view.vms.get(&self.vm)?.host());
+        let had = old
+            .iter()
+            .flat_map(|old| old.volumes.iter().flatten().chain(&old.expendable));
+        let volumes = self.spec.own_volumes();
+        ReplicaIdFile {
+            host,
+            copy,
+            expendable: record::expendable_volumes(primary == Some(host), &had.cloned().collect(), &volumes),
+            volumes: Some(volumes),
+        }
     }
 
     /// The files of this host that were removed from the VM and not deleted, by the description of their volume.
@@ -240,10 +258,12 @@ impl ReplicaFiles {
         .await
     }
 
-    /// Removes this host's copies of detached volumes that the primary has. They may lack the last writes.
+    /// Removes this host's expendable copies of detached volumes that the primary has. They may lack the last writes.
     pub async fn remove_detached(&self, on_primary: &[String]) -> Result<(), KeeperError> {
+        let identity = self.run_blocking(Self::read_id_file).await?;
+        let expendable = Vec::from_iter(identity.iter().flat_map(|it| &it.expendable).map(ToString::to_string));
         let mut stale = self.detached_files().await?;
-        stale.retain(|volume, _| on_primary.contains(volume));
+        stale.retain(|volume, _| on_primary.contains(volume) && expendable.contains(volume));
         if !stale.is_empty() {
             storage_daemon::close_replicas(|file| stale.values().any(|path| path == file)).await?;
         }
@@ -260,13 +280,8 @@ impl ReplicaFiles {
         self.run_blocking(move |files| {
             pool_fs::create_dir_all(&files.meta_dir, 0o777)?;
             layers::remove_if_exists(&files.meta_dir.join(DISCARD_FILE))?;
-            let host = files.deps.host;
-            let identity = serde_json::to_vec(&ReplicaIdFile {
-                host,
-                copy: replica_id,
-                volumes: Some(files.spec.own_volumes()),
-            })
-            .map_err(io::Error::from)?;
+            let identity = files.next_id_file(replica_id, files.read_id_file()?.as_ref());
+            let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
             replace_synced(&files.meta_dir.join(ID_FILE), &identity)?;
             files.sync_directories()
         })

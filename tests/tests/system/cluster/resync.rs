@@ -110,8 +110,11 @@ mod slow {
                 says "$aside@h2 .* moved aside from db" plasmavmc volume list; plasmavmc volume delete default/$aside@h2 --yes
                 [[ ! -e ${POOLS[2]}/$aside && -e ${POOLS[2]}/db-a.$id ]]; plasmavmc volume delete default/$aside@h1 --yes
 
-                # The name is free again although the VM has moved, and although the file is lost.
+                # The host on which a disk was removed keeps it: the copy of the next host may be older.
                 plasmavmc vm update db --remove c; plasmavmc vm migrate db h2 --cold; plasmavmc vm start db; protected
+                ls ${POOLS[1]}/db-c.$id
+
+                # The name is free again although the VM has moved, and although the file is lost.
                 rm -f ${POOLS[1]}/db-c.$id* ${POOLS[2]}/db-c.$id*; plasmavmc volume delete default/db-c.$id --yes
                 soon plasmavmc vm update db --disk pool=default,size=8M,name=c,volume=db-c
                 soon test -e ${POOLS[2]}/db-c.$id"#;
