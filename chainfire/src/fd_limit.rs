@@ -14,3 +14,9 @@ pub fn raise_limit() {
         tracing::warn!(%error, current = ?limit.current, "failed to raise the open file limit");
     }
 }
+
+/// How many connections of strangers one port may hold. A few such shares leave most descriptors to the process.
+pub fn share_for_strangers() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit / 16).unwrap_or(usize::MAX)
+}

@@ -249,6 +249,15 @@ pub(crate) async fn is_from_member(stream: &mut TcpStream) -> io::Result<bool> {
     Ok(first[0] == MEMBER_PREAMBLE)
 }
 
+/// Waits for the first byte of an accepted connection, and leaves it there.
+pub(crate) async fn first_byte(stream: &TcpStream) -> io::Result<u8> {
+    let mut first = [0];
+    match timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await?? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(first[0]),
+    }
+}
+
 /// Which connections a server accepts. If the configuration of TLS is replaced, connections that were accepted with the
 /// earlier one end.
 #[derive(Debug, Clone)]
@@ -335,10 +344,11 @@ impl AcceptMode {
                 Some(tls.ok_or_else(|| io::Error::other("TLS is not configured yet"))?)
             }
             Self::Both(tls) => {
-                let mut first = [0];
-                timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
-                let tls = tls.borrow().clone();
-                tls.filter(|_| first[0] == TLS_FIRST_BYTE)
+                if first_byte(&stream).await? == TLS_FIRST_BYTE {
+                    tls.borrow().clone()
+                } else {
+                    None
+                }
             }
         };
         let Some(tls) = tls else {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod connections;
+mod hosts;
 mod intake;
 mod kv;
 mod raft;
@@ -10,6 +11,7 @@ mod unauthenticated;
 
 pub use cluster::ClusterService;
 pub use connections::ConnectionSlot;
+pub use hosts::HostAddresses;
 pub use kv::KvService;
 pub use raft::RaftService;
 pub use server::{

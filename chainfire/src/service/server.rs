@@ -31,10 +31,12 @@ use tonic::transport::server::TcpConnectInfo;
 use tower::ServiceExt as _;
 
 use super::connections::{Connection, ConnectionSlot, Connections, IDLE_TIMEOUTS, IdleTimeouts};
+use super::hosts::HostAddresses;
 use super::intake::PacedReader;
 use super::raft::RaftService;
-use super::unauthenticated::{AuthQueue, BudgetedReader, QueueTicket};
+use super::unauthenticated::{AuthQueue, BudgetedReader, MAX_QUEUED, QueueTicket};
 use super::{ClusterService, KvService};
+use crate::fd_limit::share_for_strangers;
 use crate::node::Node;
 use crate::proto::cluster_server::ClusterServer;
 use crate::proto::raft_server::RaftServer;
@@ -84,6 +86,7 @@ impl Server {
         let replication = node.replication_runtime().clone();
         let port = PortServer {
             accepts,
+            hosts: HostAddresses::default(),
             app: router(node, &stop),
             max_clients,
             idle_timeouts: IDLE_TIMEOUTS,
@@ -145,22 +148,26 @@ pub fn member_routes(node: Node) -> Routes {
 pub async fn serve_connections(
     listener: TcpListener,
     accepts: AcceptMode,
+    hosts: HostAddresses,
     app: axum::Router,
     max_clients: usize,
     stop: CancellationToken,
 ) {
-    PortServer::new(accepts, app, max_clients).serve(listener, stop).await;
+    PortServer::new(accepts, hosts, app, max_clients)
+        .serve(listener, stop)
+        .await;
 }
 
 /// The same for clients that are not trusted with memory: see [`CLIENT_WINDOW_BYTES`].
 pub async fn serve_client_connections(
     listener: TcpListener,
     accepts: AcceptMode,
+    hosts: HostAddresses,
     app: axum::Router,
     max_clients: usize,
     stop: CancellationToken,
 ) {
-    let mut port = PortServer::new(accepts, app, max_clients);
+    let mut port = PortServer::new(accepts, hosts, app, max_clients);
     port.has_small_buffers = true;
     port.serve(listener, stop).await;
 }
@@ -173,8 +180,9 @@ pub async fn serve_local_connections(
     max_clients: usize,
     stop: CancellationToken,
 ) {
-    let (tasks, mut connections, mut auth_queue) =
-        (TaskTracker::new(), Connections::new(max_clients), AuthQueue::new());
+    let tasks = TaskTracker::new();
+    let mut connections = Connections::new(max_clients);
+    let mut auth_queue = AuthQueue::new(HostAddresses::default());
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     while let Some((stream, _)) = accept(|| listener.accept(), &stop).await {
         let trusted_uid = stream
@@ -186,7 +194,7 @@ pub async fn serve_local_connections(
         let ticket = if is_trusted {
             None
         } else {
-            auth_queue.enqueue(address.ip())
+            auth_queue.enqueue(address.ip(), share_for_strangers())
         };
         // Other users of this machine cannot take the share of the trusted ones.
         let group = if is_trusted {
@@ -268,6 +276,7 @@ async fn serve_via_auth_queue<F: Future<Output = Result<(), ConnectionError>>>(
 #[derive(Clone)]
 pub(super) struct PortServer {
     pub accepts: AcceptMode,
+    pub hosts: HostAddresses,
     pub app: axum::Router,
     pub max_clients: usize,
     pub idle_timeouts: IdleTimeouts,
@@ -280,9 +289,10 @@ pub(super) struct PortServer {
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
 impl PortServer {
-    fn new(accepts: AcceptMode, app: axum::Router, max_clients: usize) -> Self {
+    fn new(accepts: AcceptMode, hosts: HostAddresses, app: axum::Router, max_clients: usize) -> Self {
         Self {
             accepts,
+            hosts,
             app,
             max_clients,
             idle_timeouts: IDLE_TIMEOUTS,
@@ -298,11 +308,16 @@ impl PortServer {
             app: over_limit_router(self.max_clients),
             ..self.clone()
         };
-        let mut auth_queue = AuthQueue::new();
+        let mut auth_queue = AuthQueue::new(self.hosts.clone());
         while let Some((stream, peer)) = accept(|| listener.accept(), &stop).await {
+            let descriptors = share_for_strangers();
             let ticket = match self.accepts {
+                // Those that are being refused or closed still have a descriptor.
+                AcceptMode::Plain if tasks.len() >= self.max_clients.saturating_add(descriptors.min(MAX_QUEUED)) => {
+                    continue;
+                }
                 AcceptMode::Plain => None,
-                AcceptMode::Tls(_) | AcceptMode::Both(_) => match auth_queue.enqueue(peer.ip()) {
+                AcceptMode::Tls(_) | AcceptMode::Both(_) => match auth_queue.enqueue(peer.ip(), descriptors) {
                     None => continue,
                     ticket => ticket,
                 },
@@ -314,6 +329,16 @@ impl PortServer {
             };
             let connection = admitted.unwrap_or_else(|| Arc::new(Connection::new(&stop)));
             tasks.spawn(async move {
+                // A connection that sends nothing gets no permit.
+                if ticket.is_some() {
+                    let sent = connection
+                        .close
+                        .run_until_cancelled(transport::first_byte(&stream))
+                        .await;
+                    if !matches!(sent, Some(Ok(_))) {
+                        return;
+                    }
+                }
                 let serve = || port.dispatch_to_runtime(stream, peer, Arc::clone(&connection));
                 let _ = tokio::time::timeout(max_lifetime, serve_via_auth_queue(ticket, &connection, serve)).await;
             });
@@ -357,6 +382,7 @@ impl PortServer {
     ) -> Result<(), ConnectionError> {
         let Self {
             accepts,
+            hosts,
             app,
             idle_timeouts,
             has_small_buffers,
@@ -368,6 +394,9 @@ impl PortServer {
             secured = accepts.handshake(stream, peer, connection.authenticated.clone()) => secured?,
             () = connection.close.cancelled() => return Ok(()),
         };
+        if remote.certificate.is_some() {
+            hosts.record_seen(peer.ip());
+        }
         match stream {
             AcceptedStream::Plain(stream) => {
                 serve_stream(stream, remote, app, connection, idle_timeouts, has_small_buffers).await

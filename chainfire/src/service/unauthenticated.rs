@@ -1,12 +1,14 @@
 //! Limits what connections may cost before they have authenticated.
 //!
 //! ```text
-//!   accepted --> waits for its turn --> served, with a budget --> authenticated: no limits from here on
-//!                 (a descriptor)              |
-//!                                             +--> closed: at its deadline, and sooner if others wait
+//!   accepted --> sends something --> waits for its turn --> served, with a budget --> authenticated: no limits
+//!   (a descriptor)                                                |
+//!                                                                 +--> closed: at its deadline, and sooner if others wait
 //! ```
-//! Each address has a share of the permits, and some permits are reserved for addresses with few connections. So a
-//! flood delays only clients at the same address.
+//! Each host of the cluster has a queue and permits of its own. Of the rest, each address has a share, and some permits
+//! are reserved for addresses with few connections. So a flood from a few addresses delays only clients at these.
+//!
+//! Must never: let a host wait for a stranger, or let strangers use up the descriptors of the process.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,12 +19,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connections::Connection;
+use super::hosts::HostAddresses;
 use crate::transport::client_network;
 
 /// How many unauthenticated connections are served concurrently.
@@ -32,7 +35,7 @@ const PERMITS_PER_ADDRESS: usize = 16;
 const RESERVED_PERMITS: usize = 64;
 const RESERVED_PER_ADDRESS: usize = 2;
 /// Once the queue is half full, only addresses within their share of the permits are admitted.
-const MAX_QUEUED: usize = 4096;
+pub const MAX_QUEUED: usize = 4096;
 const MAX_QUEUED_PER_ADDRESS: usize = 512;
 const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 const CONTENDED_AUTH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,14 +56,23 @@ pub struct AuthQueue {
     global: Arc<Semaphore>,
     reserved: Arc<Semaphore>,
     by_address: HashMap<IpAddr, Arc<Semaphore>>,
+    hosts: HostAddresses,
+    by_host: HashMap<IpAddr, Arc<Semaphore>>,
 }
 
 /// A place in the queue. The references to the semaphores count the connections.
 #[derive(Debug)]
 pub struct QueueTicket {
+    per_address: Arc<Semaphore>,
+    /// `None` for a host.
+    shared: Option<SharedPermits>,
+}
+
+/// The permits that strangers compete for.
+#[derive(Debug)]
+struct SharedPermits {
     global: Arc<Semaphore>,
     reserved: Option<Arc<Semaphore>>,
-    per_address: Arc<Semaphore>,
 }
 
 fn ticket_count(permits: &Arc<Semaphore>) -> usize {
@@ -68,42 +80,70 @@ fn ticket_count(permits: &Arc<Semaphore>) -> usize {
 }
 
 impl AuthQueue {
-    pub fn new() -> Self {
+    pub fn new(hosts: HostAddresses) -> Self {
         Self {
             global: Arc::new(Semaphore::new(CONNECTION_PERMITS)),
             reserved: Arc::new(Semaphore::new(RESERVED_PERMITS)),
             by_address: HashMap::new(),
+            hosts,
+            by_host: HashMap::new(),
         }
     }
 
-    /// `None`: the queue is full.
-    pub fn enqueue(&mut self, address: IpAddr) -> Option<QueueTicket> {
+    /// `None`: the queue is full. It takes no more than so many `descriptors` for all strangers, and for each host.
+    pub fn enqueue(&mut self, address: IpAddr, descriptors: usize) -> Option<QueueTicket> {
+        if self.hosts.contains(address) {
+            self.enqueue_host(address, descriptors.min(MAX_QUEUED_PER_ADDRESS))
+        } else {
+            self.enqueue_stranger(address, descriptors.min(MAX_QUEUED))
+        }
+    }
+
+    fn enqueue_host(&mut self, address: IpAddr, max_queued: usize) -> Option<QueueTicket> {
+        self.by_host.retain(|_, permits| ticket_count(permits) > 0);
+        let own = self.by_host.entry(address.to_canonical());
+        let own = own.or_insert_with(|| Arc::new(Semaphore::new(PERMITS_PER_ADDRESS)));
+        (ticket_count(own) < max_queued).then(|| QueueTicket {
+            per_address: Arc::clone(own),
+            shared: None,
+        })
+    }
+
+    fn enqueue_stranger(&mut self, address: IpAddr, max_queued: usize) -> Option<QueueTicket> {
         if self.by_address.len() > 2 * MAX_QUEUED {
             self.by_address.retain(|_, permits| ticket_count(permits) > 0);
         }
         let own = self.by_address.entry(client_network(address));
         let own = own.or_insert_with(|| Arc::new(Semaphore::new(PERMITS_PER_ADDRESS)));
         let share = match ticket_count(&self.global) {
-            MAX_QUEUED.. => 0,
-            queued if queued >= MAX_QUEUED / 2 => PERMITS_PER_ADDRESS,
+            queued if queued >= max_queued => 0,
+            queued if queued >= max_queued / 2 => PERMITS_PER_ADDRESS,
             _ => MAX_QUEUED_PER_ADDRESS,
         };
-        (ticket_count(own) < share).then(|| QueueTicket {
-            global: Arc::clone(&self.global),
-            reserved: (ticket_count(own) < RESERVED_PER_ADDRESS).then(|| Arc::clone(&self.reserved)),
+        let queued = ticket_count(own);
+        (queued < share).then(|| QueueTicket {
             per_address: Arc::clone(own),
+            shared: Some(SharedPermits {
+                global: Arc::clone(&self.global),
+                reserved: (queued < RESERVED_PER_ADDRESS).then(|| Arc::clone(&self.reserved)),
+            }),
         })
     }
 }
 
 impl QueueTicket {
-    fn permits(&self) -> &Semaphore {
-        self.reserved.as_ref().unwrap_or(&self.global)
+    fn shared_permits(&self) -> Option<&Semaphore> {
+        let shared = self.shared.as_ref()?;
+        Some(shared.reserved.as_ref().unwrap_or(&shared.global))
     }
 
     /// Waits for a permit, then serves the connection until it ends or authentication times out.
     pub async fn serve_with_permit<F: Future<Output = ()>>(self, connection: &Connection, serve: impl FnOnce() -> F) {
-        let permit = async { (self.per_address.acquire().await, self.permits().acquire().await) };
+        let permit = async {
+            let own = self.per_address.acquire().await;
+            let shared = OptionFuture::from(self.shared_permits().map(Semaphore::acquire)).await;
+            (own, shared)
+        };
         let Some(permit) = connection.close.run_until_cancelled(permit).await else {
             return;
         };
@@ -130,8 +170,12 @@ impl QueueTicket {
 
     async fn enforce_auth_timeout(&self, connection: &Connection, began: Instant) {
         sleep(CONTENDED_AUTH_TIMEOUT).await;
-        let others_wait =
-            || ticket_count(&self.per_address) > PERMITS_PER_ADDRESS || self.permits().available_permits() == 0;
+        let others_wait = || {
+            ticket_count(&self.per_address) > PERMITS_PER_ADDRESS
+                || self
+                    .shared_permits()
+                    .is_some_and(|permits| permits.available_permits() == 0)
+        };
         while began.elapsed() < AUTH_TIMEOUT && !others_wait() {
             sleep(MIN_PERMIT_HOLD).await;
         }
@@ -210,10 +254,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_delays_nobody_from_another_address_and_is_closed() {
-        let (mut strangers, began) = (AuthQueue::new(), Instant::now());
+        let (mut strangers, began) = (AuthQueue::new(HostAddresses::default()), Instant::now());
         let user = IpAddr::from([10, 0, 0, 100]);
         let mut attackers = (0..4).cycle().map(|last| IpAddr::from([10, 0, 0, last]));
-        let tickets = std::iter::from_fn(|| strangers.enqueue(attackers.next()?));
+        let tickets = std::iter::from_fn(|| strangers.enqueue(attackers.next()?, usize::MAX));
         let hold =
             |ticket: QueueTicket| tokio::spawn(async move { ticket.serve_with_permit(&connection(), pending).await });
         let mut flood: Vec<_> = tickets.map(hold).collect();
@@ -222,7 +266,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
 
-        let (ticket, own) = (strangers.enqueue(user).unwrap(), connection());
+        let (ticket, own) = (strangers.enqueue(user, usize::MAX).unwrap(), connection());
         let session = async || {
             assert_eq!(began.elapsed(), Duration::ZERO);
             own.authenticated.set();
@@ -231,6 +275,35 @@ mod tests {
         ticket.serve_with_permit(&own, session).await;
         assert!(began.elapsed() >= 2 * AUTH_TIMEOUT && !own.close.is_cancelled());
         assert!(flood.remove(0).is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_host_does_not_wait_for_strangers_who_have_filled_the_queue() {
+        const DESCRIPTORS: usize = 500;
+        let ipv4 = |last: u8| IpAddr::from([10, 0, 0, last]);
+        let ipv6 = |last: u8| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, u16::from(last)]);
+        let hosts = HostAddresses::default();
+        hosts.set_advertised([ipv4(1), ipv6(1)]);
+        let mut queue = AuthQueue::new(hosts);
+        let strangers = (100..180)
+            .flat_map(|last| [ipv4(last), ipv6(last)])
+            .cycle()
+            .take(10_000);
+        let tickets = strangers.filter_map(|address| queue.enqueue(address, DESCRIPTORS));
+        let hold =
+            |ticket: QueueTicket| tokio::spawn(async move { ticket.serve_with_permit(&connection(), pending).await });
+        let flood: Vec<_> = tickets.map(hold).collect();
+        assert_eq!(flood.len(), DESCRIPTORS);
+        sleep(Duration::from_millis(1)).await;
+
+        let began = Instant::now();
+        for host in [ipv4(1), ipv6(1)] {
+            let own = connection();
+            let ticket = queue.enqueue(host, DESCRIPTORS).unwrap();
+            ticket.serve_with_permit(&own, async || own.authenticated.set()).await;
+            assert!(own.authenticated.is_set());
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]

@@ -310,6 +310,7 @@ mod tests {
         tokio::spawn(chainfire::service::serve_connections(
             listener,
             chainfire::transport::AcceptMode::Plain,
+            Default::default(),
             app,
             1,
             CancellationToken::new(),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
-use chainfire::service::serve_connections;
+use chainfire::service::{HostAddresses, serve_connections};
 use chainfire::transport::{self, AcceptMode, Address};
 use http::StatusCode;
 use plasmavmc_api::Member;
@@ -76,8 +76,9 @@ impl CertificateTasks {
                 .with_state(Arc::clone(&self.member));
             let stop = CancellationToken::new();
             let _close_connections = stop.clone().drop_guard();
+            let hosts = HostAddresses::default();
             tokio::select! {
-                () = serve_connections(listener, AcceptMode::Plain, routes, MAX_CHALLENGE_CONNECTIONS, stop) => {}
+                () = serve_connections(listener, AcceptMode::Plain, hosts, routes, MAX_CHALLENGE_CONNECTIONS, stop) => {}
                 _ = backend.wait_for(|view| (challenge_port(view) != Some(port)).then_some(())) => {}
             }
         }

@@ -1,5 +1,5 @@
-//! Watch channels for whether this server is the Raft leader, and for the number of voters. They stay correct when the
-//! member restarts within the process.
+//! Watch channels for whether this server is the Raft leader, for the number of voters, and for the addresses of the
+//! members. They stay correct when the member restarts within the process.
 
 use std::sync::Arc;
 
@@ -37,10 +37,26 @@ pub fn watch_voter_count(node: Node, stop: CancellationToken) -> watch::Receiver
     voters
 }
 
+/// Where the members listen, until `stop`. A member knows that from its own disk, so it needs no quorum.
+pub fn watch_member_addresses(node: Node, stop: CancellationToken) -> watch::Receiver<Vec<String>> {
+    let (sender, addresses) = watch::channel(Vec::new());
+    task::spawn(async move {
+        // The last known addresses stay while the member restarts.
+        let on_state = |state: Option<RaftRoleState>| {
+            if let Some(state) = state.filter(|state| !state.addresses.is_empty()) {
+                send_if_changed(&sender, state.addresses);
+            }
+        };
+        stop.run_until_cancelled(for_each_role_state(&node, on_state)).await;
+    });
+    addresses
+}
+
 /// What a member reports about itself and the cluster.
 struct RaftRoleState {
     is_leader: bool,
     watch_voter_count: usize,
+    addresses: Vec<String>,
 }
 
 /// Reports every state of the member, and `None` while it does not serve. Ends with the node.
@@ -58,7 +74,9 @@ async fn for_each_role_state(node: &Node, on_state: impl Fn(Option<RaftRoleState
                 // Read all fields from this value: openraft publishes its other metrics a moment later.
                 let state = {
                     let now = metrics.borrow_and_update();
+                    let members = now.membership_config.membership().nodes();
                     RaftRoleState {
+                        addresses: members.map(|(_, peer)| peer.address.clone()).collect(),
                         is_leader: now.state.is_leader(),
                         watch_voter_count: now.membership_config.membership().voter_ids().count(),
                     }

@@ -19,7 +19,7 @@ use axum::response::Response;
 use chainfire::kv::{Kv, KvLimits};
 use chainfire::node::{Node, NodeOptions, StartError, StartMode};
 use chainfire::raft::timing::RaftTiming;
-use chainfire::service::{member_routes, require_http2, serve_connections};
+use chainfire::service::{HostAddresses, member_routes, require_http2, serve_connections};
 use chainfire::transport::{AcceptMode, BindError, PeerInfo};
 use parking_lot::Mutex;
 use plasmavmc_api::networks::exposed;
@@ -47,7 +47,7 @@ use tonic::service::Routes;
 use super::endpoint::MemberEndpoint;
 use super::identity::{HostIdentity, IdentityError};
 use super::reachability::RaftPeerClient;
-use super::{leadership, rotate};
+use super::{host_addresses, leadership, rotate};
 use crate::alerts::Alerter;
 use crate::certificate::CertificateTasks;
 use crate::config::{Config, PoolKind};
@@ -113,6 +113,8 @@ pub struct MemberStarter {
     /// The threads of the session, the controller and the cache. Nothing on them opens a pool or starts a program.
     pub control: tokio::runtime::Handle,
     pub store_metrics: Arc<chainfire::metrics::Metrics>,
+    /// Shared by all ports.
+    pub host_addresses: HostAddresses,
     /// Ends streams of the API, and nothing else.
     pub stop_streams: CancellationToken,
 }
@@ -169,6 +171,9 @@ impl MemberStarter {
         let commits = Arc::<CommitLatency>::default();
         let stop = CancellationToken::new();
         let _control = self.control.enter();
+        let members = leadership::watch_member_addresses(node.clone(), stop.clone());
+        let resolving = host_addresses::follow(members, self.host_addresses.clone());
+        task::spawn(stop.clone().run_until_cancelled_owned(resolving));
         Ok(StartedStore {
             kv: Arc::new(TimedKv::new(Arc::new(node.kv()), Arc::clone(&commits))),
             leadership: leadership::watch_leadership(node.clone(), stop.clone()),
@@ -234,6 +239,7 @@ impl MemberStarter {
         let serving = serve_connections(
             joined.listener,
             accepts,
+            self.host_addresses.clone(),
             routes,
             MAX_PEER_CONNECTIONS,
             joined.stop.clone(),

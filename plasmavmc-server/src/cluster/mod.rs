@@ -10,6 +10,7 @@
 //!   remove       takes a host out of the cluster
 //!   rotate       replaces the key of the cluster
 //!   reachability  asks other members whether they serve, and since when they hear every commit
+//!   host_addresses  tells the ports which addresses belong to hosts
 //!   status       the state of the cluster, with warnings
 //!   timings      changes the timings while the cluster runs
 //!   leadership   whether this server's member of the store leads
@@ -21,6 +22,7 @@ mod admit;
 mod endpoint;
 mod enrolment;
 pub mod feature_level;
+mod host_addresses;
 pub mod identity;
 mod leadership;
 mod member;

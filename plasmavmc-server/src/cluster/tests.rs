@@ -48,6 +48,7 @@ impl TestServer {
             raft: tokio::runtime::Handle::current(),
             control: tokio::runtime::Handle::current(),
             store_metrics: Arc::default(),
+            host_addresses: Default::default(),
             stop_streams: stop.clone(),
         };
         let enrolment = Arc::new(Enrolment::new(starter, listens));
@@ -56,6 +57,7 @@ impl TestServer {
         tokio::spawn(serve_connections(
             listener,
             enrolment.client_accept_mode(),
+            Default::default(),
             routes,
             10,
             stop.clone(),

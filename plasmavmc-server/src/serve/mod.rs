@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::node::NodePhase;
-use chainfire::service::{serve_client_connections, serve_local_connections};
+use chainfire::service::{HostAddresses, serve_client_connections, serve_local_connections};
 use chainfire::transport::{AcceptMode, BindError};
 use futures::future::join_all;
 use plasmavmc_kvm::guard_client::GuardClient;
@@ -115,7 +115,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     };
     let listener = bind_port(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
-    let proxmox_listener = bind_proxmox_port(&config).await?;
+    let proxmox_port = bind_proxmox_port(&config).await?;
     let group = access::socket::listen_for_group(&config.directories.run);
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft = dedicated_runtime("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
@@ -125,6 +125,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     let store_metrics = Arc::<chainfire::metrics::Metrics>::default();
     let (startup_mode, manual) = (config.startup_mode.clone(), config.server.manual.clone());
     let allowed_hosts = AllowedHosts::from_config(&config);
+    let hosts = HostAddresses::default();
     log_startup(&config, &identity, address);
     let enrolment = Arc::new(Enrolment::new(
         MemberStarter {
@@ -134,6 +135,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
             raft: raft.handle().clone(),
             control: control.handle().clone(),
             store_metrics: Arc::clone(&store_metrics),
+            host_addresses: hosts.clone(),
             stop_streams: streams.clone(),
         },
         address,
@@ -142,13 +144,13 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         cluster: ClusterService::new(Arc::clone(&enrolment)),
         membership: enrolment.membership(),
         allowed_hosts,
-        has_proxmox_api: proxmox_listener.is_some(),
+        has_proxmox_api: proxmox_port.is_some(),
         manual,
         store_metrics,
         stop: streams.clone(),
     };
     let (accepts, router) = (enrolment.client_accept_mode(), port.router()?);
-    let clients = serve_clients(listener, proxmox_listener, group, accepts, router, streams.clone());
+    let clients = serve_clients(listener, proxmox_port, group, accepts, hosts, router, streams.clone());
     let clients = task::spawn(clients.await.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
@@ -181,6 +183,7 @@ async fn serve_clients(
     second_listener: Option<TcpListener>,
     group_socket: Option<UnixListener>,
     accepts: AcceptMode,
+    hosts: HostAddresses,
     router: axum::Router,
     stop: CancellationToken,
 ) -> std::io::Result<impl Future<Output = ()>> {
@@ -194,6 +197,7 @@ async fn serve_clients(
         serve_client_connections(
             listener,
             accepts.clone(),
+            hosts.clone(),
             router.clone(),
             MAX_CLIENT_CONNECTIONS,
             stop.clone(),

@@ -51,6 +51,7 @@ impl ClientPortFixture {
             raft: tokio::runtime::Handle::current(),
             control: tokio::runtime::Handle::current(),
             store_metrics: Arc::default(),
+            host_addresses: Default::default(),
             stop_streams: stop.clone(),
         };
         let enrolment = Arc::new(Enrolment::new(starter, "127.0.0.1:50051".parse().unwrap()));
@@ -69,7 +70,7 @@ impl ClientPortFixture {
         let (accepts, router) = (enrolment.client_accept_mode(), port.router().unwrap());
         let router_text = format!("{router:?}");
         tokio::spawn(
-            serve_clients(listener, None, None, accepts, router, stop.clone())
+            serve_clients(listener, None, None, accepts, Default::default(), router, stop.clone())
                 .await
                 .unwrap(),
         );

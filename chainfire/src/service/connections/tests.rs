@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use axum::routing::get;
 use futures::StreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 use super::*;
-use crate::service::server;
+use crate::service::{HostAddresses, server};
 use crate::transport::AcceptMode;
 
 const SOON: Duration = Duration::from_secs(10);
@@ -46,6 +46,7 @@ impl TestServer {
         };
         let port = server::PortServer {
             accepts: AcceptMode::Plain,
+            hosts: HostAddresses::default(),
             app,
             max_clients: limit,
             idle_timeouts,
@@ -155,6 +156,7 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
     let accepts = AcceptMode::Both(no_keys);
     let port = server::PortServer {
         accepts,
+        hosts: HostAddresses::default(),
         app: axum::Router::new(),
         max_clients: 100,
         idle_timeouts,
@@ -179,4 +181,38 @@ async fn one_address_leaves_connections_for_the_others() {
     let greedy: Vec<ActiveCall> = std::iter::from_fn(|| busy("10.0.0.1")).collect();
     assert_eq!(greedy.len(), 50);
     assert!(busy("10.0.0.2").is_some());
+}
+
+#[tokio::test]
+async fn a_client_is_served_before_silent_connections_from_many_addresses_have_timed_out() {
+    let listener = crate::transport::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (_keys, no_keys) = watch::channel(None);
+    let stop = CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    let accepts = AcceptMode::Both(no_keys);
+    let app = axum::Router::new();
+    tokio::spawn(server::serve_connections(
+        listener,
+        accepts,
+        HostAddresses::default(),
+        app,
+        1000,
+        stop,
+    ));
+    let connect_from = async |last: u8| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 1, last], 0).into()).unwrap();
+        socket.connect(address).await.unwrap()
+    };
+    crate::fd_limit::raise_limit();
+    let mut silent = Vec::new();
+    for last in 1..=80 {
+        silent.push(connect_from(last).await);
+    }
+    let mut client = RawClient(connect_from(200).await);
+    client.ask("/").await;
+    client.hears("404").await;
+    let oldest = silent.remove(0).into_std().unwrap().peek(&mut [0]);
+    assert!(oldest.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock));
 }

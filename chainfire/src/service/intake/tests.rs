@@ -41,7 +41,14 @@ async fn connect() -> (TcpStream, mpsc::Receiver<(Request, usize)>) {
         std::future::pending::<()>()
     });
     let stop = CancellationToken::new();
-    tokio::spawn(serve_client_connections(listener, AcceptMode::Plain, app, 10, stop));
+    tokio::spawn(serve_client_connections(
+        listener,
+        AcceptMode::Plain,
+        Default::default(),
+        app,
+        10,
+        stop,
+    ));
     let mut client = TcpStream::connect(address).await.unwrap();
     client.set_nodelay(true).unwrap();
     client.write_all(PREFACE).await.unwrap();

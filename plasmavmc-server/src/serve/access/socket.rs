@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -109,6 +109,11 @@ fn admin_group_id(groups: &str) -> Option<u32> {
 }
 
 fn trusted_tcp_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    // A flood makes the tables of sockets long, so they are not read for other machines.
+    let own = UdpSocket::bind((client.ip().to_canonical(), 0));
+    if own.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+        return None;
+    }
     let socket = find_client_socket(client, server).filter(|socket| has_server_rights(socket.uid))?;
     let processes = fs::read_dir("/proc").ok()?;
     let is_process = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);

@@ -38,6 +38,7 @@ impl ClientPortFixture {
         tokio::spawn(serve_client_connections(
             listener,
             AcceptMode::Both(tls),
+            Default::default(),
             app,
             1000,
             self.stop.clone(),
