@@ -64,6 +64,14 @@ const ADMIN_LIMITS: Limits = Limits {
     is_paced: false,
 };
 
+/// A connection is charged with full queues, so this is room for about 1,000, and for 32 on each further port.
+const FORWARDED_PORT_LIMITS: Limits = Limits {
+    own: 512 << 20,
+    shared: 512 << 20,
+    assured: 16 << 20,
+    is_paced: false,
+};
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Holder {
     Stranger(IpAddr),
@@ -80,6 +88,7 @@ pub struct Accounts {
     used_by_strangers: Arc<Mutex<usize>>,
     used_by_users: Arc<Mutex<usize>>,
     used_by_users_remotely: Arc<Mutex<usize>>,
+    used_by_forwarded_ports: Arc<Mutex<usize>>,
 }
 
 /// The account of one caller. Clones share it.
@@ -121,6 +130,11 @@ impl Accounts {
         } else {
             Holder::User(name)
         })
+    }
+
+    /// A new account for all clients of one forwarded port.
+    pub fn of_forwarded_port(&self) -> Account {
+        Account::new(FORWARDED_PORT_LIMITS, Arc::clone(&self.used_by_forwarded_ports), None)
     }
 
     fn find_or_open(&self, holder: Holder) -> Account {

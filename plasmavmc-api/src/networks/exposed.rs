@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
+use chainfire::fd_limit::share_for_strangers;
 use chainfire::transport;
 use chainfire::transport::{Address as Listen, BindError};
 use futures::{Stream, StreamExt, future};
@@ -34,12 +35,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::port_limits::{Admitted, HostLimits, PortLimits};
 use crate::connect::{CHUNK_BYTES, QUEUE_DEPTH, WRITE_TIMEOUT};
-use crate::permits::{ClientPermit, PermitPool};
 use crate::{Member, connect};
 
-/// The most connections to one port. One client gets at most half of them.
-const MAX_CONNECTIONS: usize = 1000;
 /// The retry interval for a port that cannot be opened on this host.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A socket that this server has closed lives on for a moment, in tasks that end and in programs that start.
@@ -55,6 +54,7 @@ struct PortForwarder {
     /// Has a file for each port that belongs to another program.
     held_dir: PathBuf,
     open: BTreeMap<NonZeroU16, PortListener>,
+    limits: HostLimits,
     /// What this host reports about ports that cannot be opened.
     warnings: watch::Sender<Vec<String>>,
 }
@@ -112,6 +112,7 @@ pub fn spawn_forwarder(
         listen,
         held_dir: state_dir.join("held-ports"),
         open: BTreeMap::new(),
+        limits: HostLimits::default(),
         warnings,
     };
     task::spawn(async move {
@@ -176,6 +177,7 @@ impl PortForwarder {
                         tcp,
                         address.ip(),
                         *target,
+                        self.limits.for_new_port(),
                     )));
                     self.open.insert(*number, PortListener { target: *target, task });
                 }
@@ -295,8 +297,13 @@ async fn bind(address: &Listen, with_udp: bool) -> Result<Sockets, OpenError> {
 }
 
 /// Accepts the clients of one port. `listen` is the address of the listener.
-async fn accept_clients(member: Arc<Member>, listener: TcpListener, listen: IpAddr, target: ForwardTarget) {
-    let permits = PermitPool::new(MAX_CONNECTIONS);
+async fn accept_clients(
+    member: Arc<Member>,
+    listener: TcpListener,
+    listen: IpAddr,
+    target: ForwardTarget,
+    limits: PortLimits,
+) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -311,8 +318,8 @@ async fn accept_clients(member: Arc<Member>, listener: TcpListener, listen: IpAd
                     .read_view(|view| admits_client(view, target, address.ip())) => {}
             Ok((client, address)) => {
                 // The connection of a client that is over its limit is closed.
-                if let Some(permit) = permits.try_acquire(Some(address)) {
-                    connections.spawn(task::boxed(serve_client(Arc::clone(&member), permit, target, client)));
+                if let Some(admitted) = limits.admit(address, share_for_strangers()) {
+                    connections.spawn(task::boxed(serve_client(Arc::clone(&member), admitted, target, client)));
                 }
             }
             Err(error) => {
@@ -323,18 +330,19 @@ async fn accept_clients(member: Arc<Member>, listener: TcpListener, listen: IpAd
     }
 }
 
-/// Serves one client to its end. Its permit lasts until both sides have closed.
-async fn serve_client(member: Arc<Member>, _permit: ClientPermit, target: ForwardTarget, client: TcpStream) {
+/// Serves one client to its end. It counts against the limits until both sides have closed.
+async fn serve_client(member: Arc<Member>, admitted: Admitted, target: ForwardTarget, client: TcpStream) {
     transport::set_socket_options(&client);
     let (sender, input) = mpsc::channel(QUEUE_DEPTH);
     let guest = (target.vm, Target::Port(target.port.get().into()));
-    let ended =
-        match connect::open_exposed_port(&member, client.peer_addr().ok(), guest, ReceiverStream::new(input)).await {
-            Ok(output) => copy_both_ways(client, sender, output)
-                .await
-                .map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
+    let open = connect::open_exposed_port(&member, client.peer_addr().ok(), guest, ReceiverStream::new(input));
+    let ended = match admitted.open_in_turn(open).await {
+        None => Err("too many other clients are connecting".to_owned()),
+        Some(Ok(output)) => copy_both_ways(client, sender, output)
+            .await
+            .map_err(|error| error.to_string()),
+        Some(Err(error)) => Err(error.to_string()),
+    };
     if let Err(error) = ended {
         tracing::debug!(vm = %target.vm, port = %target.port, %error, "connection on a forwarded port closed");
     }

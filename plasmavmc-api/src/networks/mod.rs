@@ -1,6 +1,7 @@
 //! `plasmavmc.NetworkService`.
 
 pub mod exposed;
+mod port_limits;
 mod udp;
 
 use std::collections::BTreeMap;

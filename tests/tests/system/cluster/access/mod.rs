@@ -1,6 +1,7 @@
 //! Authentication and authorization.
 
 pub mod callers;
+pub mod flooded_failover;
 pub mod floods;
 pub mod hostile_disks;
 pub mod hostile_pools;
