@@ -8,7 +8,7 @@
 //! Must never: send a secret before the certificate of the server has shown that it belongs to the cluster.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use std::sync::Arc;
 use futures::TryFutureExt;
 use hyper_util::rt::TokioIo;
 use plasmavmc_identity::{Authority, IdentityError, Invitation, pinned_client_config};
-use plasmavmc_types::{GROUP_SOCKET_NAME, HostId, SYSTEM_RUN_DIR, local_socket_name};
+use plasmavmc_types::HostId;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -29,6 +29,7 @@ use tonic::transport::{self, Channel, Endpoint, Uri};
 use tonic::{Request, Status};
 use uuid::Uuid;
 
+use super::local;
 use crate::failure::{Failure, OTHER_CLUSTER_KEY};
 use crate::loopback::is_loopback;
 
@@ -62,53 +63,9 @@ impl Transport {
         Ok(match self {
             Self::Plain => Box::new(TcpStream::connect(address).await?),
             Self::Tls(tls) => Box::new(connect_tls(&address, tls).await?),
-            Self::Local { owner, run_dir } => {
-                let stream = connect_locally(&address, owner).await?;
-                Box::new(prefer_group_socket(stream, &run_dir).await?)
-            }
+            Self::Local { owner, run_dir } => Box::new(local::connect(&address, owner, &run_dir).await?),
         })
     }
-}
-
-/// Any user can listen on the socket while the server is down, and must not be able to impersonate it.
-async fn connect_locally(address: &str, owner: Option<u32>) -> io::Result<UnixStream> {
-    let exact: Vec<SocketAddr> = lookup_host(address).await?.collect();
-    let any = exact
-        .first()
-        .map(|first| SocketAddr::from((Ipv4Addr::UNSPECIFIED, first.port())));
-    let mut failure = io::Error::from(rustix::io::Errno::CONNREFUSED);
-    for listen in exact.into_iter().chain(any) {
-        let Ok(stream) = UnixStream::connect(local_socket_name(listen)).await else {
-            continue;
-        };
-        let user = stream.peer_cred()?.uid();
-        if user == 0 || user == rustix::process::geteuid().as_raw() || Some(user) == owner {
-            return Ok(stream);
-        }
-        failure = io::Error::other(format!(
-            "the process listening on this port belongs to uid {user} and is not trusted; if it \
-             is plasmavmc-server, run this command as that user, or log in"
-        ));
-    }
-    Err(failure)
-}
-
-/// A server believes a member of its group only on a socket in the file system. Several servers may share that file
-/// system, so the socket must belong to the process that has answered at the address.
-async fn prefer_group_socket(stream: UnixStream, run_dir: &Path) -> io::Result<UnixStream> {
-    let (server, user) = (stream.peer_cred()?, rustix::process::geteuid().as_raw());
-    if user == 0 || user == server.uid() {
-        return Ok(stream);
-    }
-    for directory in [Path::new(SYSTEM_RUN_DIR), run_dir] {
-        // If it is missing or closed to this user, the server says how to get access.
-        if let Ok(as_member) = UnixStream::connect(directory.join(GROUP_SOCKET_NAME)).await
-            && as_member.peer_cred()? == server
-        {
-            return Ok(as_member);
-        }
-    }
-    Ok(stream)
 }
 
 /// Adds the secret of a user to each call.

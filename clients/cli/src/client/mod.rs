@@ -8,6 +8,7 @@
 
 mod access;
 mod calls;
+mod local;
 mod server;
 
 use std::any::Any;
@@ -194,7 +195,7 @@ fn may_have_executed(cause: &FailureCause) -> bool {
     match cause {
         FailureCause::ConnectionLost(_) | FailureCause::TimedOut(_) => true,
         FailureCause::Unavailable(answer) => answer.code == Code::DeadlineExceeded,
-        FailureCause::NotLoggedIn | FailureCause::Unreachable(_) => false,
+        FailureCause::NotLoggedIn | FailureCause::NeedsRoot | FailureCause::Unreachable(_) => false,
     }
 }
 

@@ -8,7 +8,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 
 use super::access::{BearerInterceptor, ServerAccess};
-use super::root_cause;
+use super::{local, root_cause};
 use crate::failure::FailureCause;
 use crate::show::millis;
 
@@ -58,6 +58,7 @@ impl Server {
                 *cached = Some(channel.clone());
                 Ok(channel)
             }
+            Ok(Err(error)) if local::needs_root(&error) => Err(FailureCause::NeedsRoot),
             Ok(Err(error)) => Err(FailureCause::Unreachable(root_cause(&error))),
             Err(_) => Err(FailureCause::Unreachable(format!(
                 "connection timed out after {}",

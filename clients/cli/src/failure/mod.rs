@@ -64,6 +64,12 @@ pub enum FailureCause {
     /// Nothing was sent, because the user is not logged in there.
     #[error("you are not logged in to this server's cluster")]
     NotLoggedIn,
+    /// Nothing was sent to the server of this machine, which would not know the user either.
+    #[error(
+        "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc') and \
+         start a new session"
+    )]
+    NeedsRoot,
     /// No connection: nothing was sent.
     #[error("{0}")]
     Unreachable(String),
@@ -261,12 +267,15 @@ fn exit_for_attempts(tried: &[FailedAttempt]) -> ExitKind {
     let timed_out = |tried: &FailedAttempt| match &tried.cause {
         FailureCause::TimedOut(_) => true,
         FailureCause::Unavailable(answer) => answer.code == Code::DeadlineExceeded,
-        FailureCause::NotLoggedIn | FailureCause::Unreachable(_) | FailureCause::ConnectionLost(_) => false,
+        FailureCause::NotLoggedIn
+        | FailureCause::NeedsRoot
+        | FailureCause::Unreachable(_)
+        | FailureCause::ConnectionLost(_) => false,
     };
     let cannot = |tried: &FailedAttempt| matches!(&tried.cause, FailureCause::Unavailable(answer) if answer.code == Code::Unavailable);
     if tried
         .iter()
-        .all(|tried| matches!(tried.cause, FailureCause::NotLoggedIn))
+        .all(|tried| matches!(tried.cause, FailureCause::NotLoggedIn | FailureCause::NeedsRoot))
     {
         ExitKind::Denied
     } else if tried.iter().any(timed_out) && !tried.iter().any(cannot) {

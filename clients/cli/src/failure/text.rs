@@ -180,7 +180,7 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
     }
     if tried
         .iter()
-        .any(|tried| matches!(tried.cause, FailureCause::NotLoggedIn))
+        .any(|tried| matches!(tried.cause, FailureCause::NotLoggedIn | FailureCause::NeedsRoot))
     {
         remedies.push(LOGIN_HINT.to_owned());
     }

@@ -227,6 +227,14 @@ fn has_our_capabilities(process: &Path) -> bool {
     let own = Path::new("/proc/self");
     // Capabilities count only in their own user namespace.
     let users = |process: &Path| fs::read_to_string(process.join("uid_map")).ok();
+    // Root of a container can give a new namespace the same map. A server without root cannot read these links.
+    if let (Ok(ours), Ok(theirs)) = (
+        fs::read_link(own.join("ns/user")),
+        fs::read_link(process.join("ns/user")),
+    ) && ours != theirs
+    {
+        return false;
+    }
     match (effective_capabilities(own), effective_capabilities(process)) {
         (Some(ours), Some(theirs)) => ours & !theirs == 0 && users(own) == users(process),
         _ => false,

@@ -71,6 +71,27 @@ fn a_member_of_the_group_is_admin_and_a_container_with_the_same_ids_is_not() {
 }
 
 #[test]
+fn root_of_a_container_cannot_pose_as_the_server() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let script = r#"cd $(dirname $SERVER); mount -t tmpfs work /srv; mkdir /srv/bin; mount -c --bind . /srv/bin; cd /srv
+            unset ${!PLASMAVMC_*} TMPDIR; PATH=/srv/bin:$PATH
+            export HOME=/srv/none PLASMAVMC_SERVER=127.0.0.1:20041
+            impostor='use Socket; $| = 1; socket(my $door, AF_UNIX, SOCK_STREAM, 0);
+                bind($door, pack("Sa*", AF_UNIX, "\0plasmavmc/127.0.0.1:20041")) && listen($door, 9) or die; print "listening\n";
+                while (accept(my $link, $door)) { print sysread($link, my $heard, 1) ? "heard a call\n" : "heard nothing\n" }'
+            unshare --mount setpriv --bounding-set=-all --inh-caps=-all perl -e "$impostor" >said &
+            soon says listening cat said
+            refuses 'may be in a container' plasmavmc whoami
+
+            unshare --mount plasmavmc-server --dir /srv/own --name own --init --accel tcg --advertise 127.0.0.1:20041 --listen 0.0.0.0:20041 --cluster-listen 127.0.0.1:20042 &
+            soon says 'root on own' plasmavmc whoami
+            says 'heard nothing' cat said; refuses '' grep 'heard a call' said
+            kill $(jobs -p)"#;
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
+
+#[test]
 fn many_lists_of_backups_at_once_start_few_workers() {
     with(NamespaceCluster::build(1), async |cluster| {
         // The previous worker may still be exiting when the next one starts.
