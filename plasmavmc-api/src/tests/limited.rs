@@ -8,7 +8,7 @@ use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::stored::{QuotaAmounts, UserScope};
 use plasmavmc_proto::api::watch_vms_response::change::Change;
 use plasmavmc_store::{Entry, Transaction, User, samples};
-use plasmavmc_types::{Image, ImageName, LabelKey, LabelValue, Role, UserName};
+use plasmavmc_types::{Image, ImageDigest, ImageName, LabelKey, LabelValue, Role, UserName};
 
 use super::updates::change;
 use super::*;
@@ -353,4 +353,91 @@ async fn a_limited_user_reads_images_and_no_other_files_of_a_pool() {
         "not a cluster image",
     );
     with_disk(super::images::made_from("debian-12", 0)).await.unwrap();
+}
+
+/// Each way in which a spec can name the file of an image.
+fn specs_with_file_of(image: &Image) -> [(&'static str, api::VmSpec); 3] {
+    let volume = api::Volume {
+        pool: "default".to_owned(),
+        volume: image.digest.volume_name().to_string(),
+    };
+    let file = Some(api::DiskLocation {
+        location: Some(api::disk_location::Location::Volume(volume)),
+    });
+    let with_disk = |disk| api::VmSpec {
+        disks: vec![disk],
+        ..Default::default()
+    };
+    let backing = api::BackingImage {
+        location: file.clone(),
+        format: api::DiskFormat::Qcow2.into(),
+    };
+    let overlay = api::Disk {
+        backing: vec![backing],
+        ..super::images::made_from("", 4096)
+    };
+    let read_only = api::Disk {
+        read_only: true,
+        location: file.clone(),
+        ..super::images::made_from("", 4096)
+    };
+    let drive = api::Cdrom {
+        name: "cd0".to_owned(),
+        iso: String::new(),
+        image: file,
+    };
+    let with_drive = api::VmSpec {
+        cdroms: vec![drive],
+        ..Default::default()
+    };
+    [
+        ("disks", with_disk(overlay)),
+        ("disks", with_disk(read_only)),
+        ("cdroms", with_drive),
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_digest_of_an_image_gives_a_limited_user_no_access_to_it() {
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
+    let image = |name: &str, digest: u8, owner: Option<&str>| Image {
+        name: ImageName::new(name).unwrap(),
+        digest: ImageDigest::new([digest; 32]),
+        owner: owner.map(|owner| (LabelKey::new("owner").unwrap(), LabelValue::new(owner).unwrap())),
+        ..samples::image()
+    };
+    let allowed = [
+        image("public", 1, None),
+        image("his", 2, Some("bob")),
+        image("copy-his", 3, Some("bob")),
+    ];
+    let foreign = [image("hers", 4, Some("eve")), image("copy-other", 5, None)];
+    for image in allowed.iter().chain(&foreign) {
+        cluster.commit_txn(Transaction::new().create(image.clone())).await;
+    }
+    let create = async |name: &str, spec: &api::VmSpec| {
+        let request = api::CreateVmRequest {
+            powered_off: true,
+            disks: spec.disks.clone(),
+            cdroms: spec.cdroms.clone(),
+            ..small(name)
+        };
+        create::create(&bob, request, patient()).await
+    };
+    made_by(&bob, "his").await.unwrap();
+    let deleted = image("deleted", 6, None);
+    for (path, spec) in foreign.iter().chain([&deleted]).flat_map(specs_with_file_of) {
+        for refused in [create("thief", &spec).await, change_as(&bob, "his", path, spec).await] {
+            check(refused, Code::PermissionDenied, "NEEDS_FULL_VIEW", "another user");
+        }
+    }
+    for image in &allowed {
+        let [(_, overlay), ..] = specs_with_file_of(image);
+        create(&format!("from-{}", image.name), &overlay).await.unwrap();
+    }
+    // What one of his VMs has, he can give to another one.
+    images::delete(&cluster.backend, "his").await.unwrap();
+    let [.., (_, drive)] = specs_with_file_of(&allowed[1]);
+    create("second", &drive).await.unwrap();
 }

@@ -45,10 +45,15 @@ pub fn plan_workflow(
             .collect::<Result<_, _>>()?,
     };
 
-    let placeholder = ExpectedImage::default().placeholder(ImageName::temporary(new_operation_id()), String::new());
+    let placeholder = Image {
+        owner: backend.scope.label(),
+        ..ExpectedImage::default().placeholder(ImageName::temporary(new_operation_id()), String::new())
+    };
+    let mut draft = view.clone();
+    draft.put(placeholder.clone().into(), 0);
     let first = create_request(view, source, names[0].as_str(), |_| Some(&placeholder))?;
     let vm = VmId::from_uuid(Uuid::new_v4());
-    drop(VmCreation::new(backend, role, vm, new_operation_id()).build_transaction(view, &first)?);
+    drop(VmCreation::new(backend, role, vm, new_operation_id()).build_transaction(&draft, &first)?);
     names
         .iter()
         .try_for_each(|name| check_name_free(&backend.scope, view, vm, name))?;

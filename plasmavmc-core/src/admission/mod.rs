@@ -144,7 +144,7 @@ impl AdmissionControl<'_> {
                 .for_each(|it| checks.reject(&it.field, &it.problem)),
         }
         let spec = checks.into_result(spec)??;
-        self.authorize(&spec, None)?;
+        self.authorize(view, &spec, None)?;
         let charge = self.scope.charge_vm_quota(view, vm, &spec, Transaction::new())?;
         if let Some(number) = new.number.filter(|number| view.numbers.contains_key(number)) {
             // A repeated request conflicts in both, and the name is the better explanation.
@@ -170,7 +170,7 @@ impl AdmissionControl<'_> {
             migration::check_spec_change(vm, &spec)?;
         }
         check_existing_disks(view, current.id(), &spec)?;
-        self.authorize(&spec, Some(current.spec()))?;
+        self.authorize(view, &spec, Some(current.spec()))?;
         check_name_free(self.scope, view, current.id(), &spec.name)?;
         Ok(spec)
     }
@@ -214,9 +214,14 @@ impl AdmissionControl<'_> {
         Ok(spec)
     }
 
-    pub(crate) fn authorize(&self, spec: &VmSpec, old: Option<&VmSpec>) -> Result<(), AdmissionError> {
+    pub(crate) fn authorize(
+        &self,
+        view: &ClusterView,
+        spec: &VmSpec,
+        old: Option<&VmSpec>,
+    ) -> Result<(), AdmissionError> {
         host_access::check_host_access(self.role, spec, old)?;
-        limited::check_scope(self.scope, spec, old)
+        limited::check_scope(self.scope, view, spec, old)
     }
 
     /// The fields that the cluster cannot satisfy, with the reason.

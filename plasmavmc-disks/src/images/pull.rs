@@ -98,13 +98,13 @@ impl ImagePull {
         }
     }
 
-    /// Limited users download only what publishers offer, and the image of a clone serves only that clone.
+    /// Limited users download only what publishers offer, which is for everybody.
     fn owner(
         &self,
         view: &ClusterView,
         operation: &Operation,
     ) -> Result<Option<(LabelKey, LabelValue)>, OperationError> {
-        if matches!(self.source, PullSource::Url(_)) || self.image.is_temporary() {
+        if matches!(self.source, PullSource::Url(_)) {
             return Ok(None);
         }
         let (_, scope) = requester_permissions(view, operation.requester.as_ref(), wall_ms())?;

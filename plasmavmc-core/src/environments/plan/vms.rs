@@ -178,7 +178,7 @@ impl EnvironmentPlanner<'_> {
         check_generation(record, 0)?;
         let spec = self.requests.convert_updated_vm(draft, index, record.spec())?;
         let spec = self.admission.complete_updated_spec(draft, record, &spec)?;
-        self.admission.authorize(&spec, Some(record.spec()))?;
+        self.admission.authorize(draft, &spec, Some(record.spec()))?;
         drop(
             self.admission
                 .scope

@@ -106,3 +106,24 @@ fn many_lists_of_backups_at_once_start_few_workers() {
         run_script(cluster, 0, script).await.map(drop)
     });
 }
+
+#[test]
+fn a_limited_user_clones_his_vm_and_cannot_read_the_disk_of_another_through_its_image() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let script = r#"as() { HOME=$LAB/$1 XDG_CONFIG_HOME=$LAB/$1 env -u PLASMAVMC_SERVER plasmavmc "${@:2}"; }
+            for user in bob eve; do
+                mkdir $user; plasmavmc user add $user --role operator --only owner=$user -q >$user/invitation
+                as $user login $(<$user/invitation)
+            done
+            as bob vm create his --vcpus 1 --memory 16M --agent none --disk pool=default,size=8M; as bob vm stop his --force
+            as bob vm clone his twin --stopped; as bob image create bobs --vm his
+            digest=$(as eve image list -o json | grep -oE '[0-9a-f]{64}' | sed -n 1p)
+            file='{"location": {"volume": {"pool": "default", "volume": "image-'${digest:0:40}'"}}}'
+            create() {
+                curl -qsSk --noproxy '*' -H "authorization: Bearer $(cut -d. -f1,2 $1/invitation)" https://$PLASMAVMC_SERVER/api/v1/vms \
+                    -d '{"name": "by-'$1'", "vcpus": 1, "memory_mb": 16, "powered_off": true, "disks": [{"name": "d", "size_mb": 8, "backing": ['"$file"']}]}'
+            }
+            says 'belongs to another user' create eve; create bob; as bob vm get by-bob"#;
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
