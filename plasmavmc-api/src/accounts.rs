@@ -3,7 +3,7 @@
 //! at a time. The calls of a user also get only a share of a processor.
 //!
 //! A call that keeps more than its messages charges that to `Backend::account`. It takes the account's `worker` before
-//! it joins a queue of all callers.
+//! it joins a queue of all callers. `blocking::run` does that for work on other threads.
 //!
 //! Must never: refuse an admin, or a caller who uses little, because of what others use.
 
@@ -229,11 +229,19 @@ impl Account {
         let turn = async {
             let _first = self.0.turns.lock().await;
             while !self.delay().is_zero() {
-                sleep(self.delay()).await;
+                self.wait_for_share().await;
             }
             self.spend(CALL_PROCESSOR_TIME);
         };
         timeout(TURN_TIMEOUT, turn).await.map_err(|_| ApiError::CallsTooFast)
+    }
+
+    /// Waits until the caller has made up for the processor time that it has used so far.
+    pub(crate) async fn wait_for_share(&self) {
+        let delay = self.delay();
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
     }
 
     /// Waits until the caller's earlier work is done. Take this before joining a queue that all callers share: then

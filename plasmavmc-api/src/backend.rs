@@ -26,6 +26,7 @@ use tonic::metadata::MetadataValue;
 use uuid::Uuid;
 
 use crate::accounts::Account;
+use crate::blocking::WorkQueue;
 use crate::error::ApiError;
 use crate::permits::{ClientPermit, PermitPool};
 use crate::vmids::VmidAllocator;
@@ -55,8 +56,8 @@ pub struct Backend {
     /// How many members of the store vote.
     pub voters: watch::Receiver<usize>,
     pub engine: OperationEngine,
-    /// Held while an environment is planned, which keeps a processor busy.
-    pub plan_lock: Arc<tokio::sync::Mutex<()>>,
+    /// For reading and planning environments, which keeps a processor busy and may take tens of megabytes.
+    pub(crate) plan_queue: WorkQueue,
     /// Held while the history of the store is read, which takes megabytes.
     pub replay_permits: Arc<Semaphore>,
     connections: PermitPool,
@@ -106,7 +107,7 @@ impl Backend {
             host,
             vmids: VmidAllocator::default(),
 
-            plan_lock: Arc::default(),
+            plan_queue: WorkQueue::default(),
             replay_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REPLAYS)),
             stop,
             connections: PermitPool::new(MAX_GUEST_CONNECTIONS),

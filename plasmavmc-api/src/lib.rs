@@ -5,6 +5,7 @@
 //!   error       every refusal, and the one table to gRPC;  one_line: text from callers, made fit to print
 //!   backend     the store, its cache, limits, and the VMs that the caller sees;  caller: how long the caller waits
 //!   accounts    what each caller may cost this server;  permits: limits by address, on the host of a guest
+//!   blocking    runs work on a thread, in the turn of its caller and at their cost
 //!   relay       what a stream to or from a guest costs, and how its input is passed on
 //!   visibility  which VMs a caller saw when, for streams
 //!   subscriber  the client of a stream of changes
@@ -35,6 +36,7 @@ pub mod accounts;
 pub mod alerts;
 pub mod backend;
 pub mod backups;
+mod blocking;
 pub mod caller;
 pub mod certificate;
 pub mod connect;

@@ -31,6 +31,7 @@ use uuid::Uuid;
 
 use crate::Member;
 use crate::accounts::Account;
+use crate::blocking::{self, WorkQueue};
 use crate::caller::{BrowserLogin, Identity, ProxmoxCall};
 use crate::error::{ApiError, BrowserLoginError};
 
@@ -59,19 +60,13 @@ pub struct PasswordChecker {
     /// The start of the window and the number of attempts, by key.
     attempts: Arc<Mutex<HashMap<RateLimitKey, (Instant, u32)>>>,
     /// One hash at a time: each takes 19 MiB.
-    hashing: Arc<tokio::sync::Mutex<()>>,
+    hashing: WorkQueue,
 }
 
 impl PasswordChecker {
-    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-        let guard = Arc::clone(&self.hashing).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || (work(), guard).0).await;
-        done.map_err(|error| ApiError::Internal(error.to_string()))
-    }
-
-    async fn hash(&self, password: &str) -> Result<String, ApiError> {
+    async fn hash(&self, account: &Account, password: &str) -> Result<String, ApiError> {
         let password = password.to_owned();
-        self.run_blocking(move || hash_password(&password)).await?
+        blocking::run(account, Some(&self.hashing), move || hash_password(&password)).await?
     }
 
     /// Fails unless the user exists and has this password, and `second_factor` succeeds. Either failure counts as an attempt.
@@ -86,13 +81,10 @@ impl PasswordChecker {
         let address_key = RateLimitKey::Address(client_address(request));
         let user_key = RateLimitKey::User(UserName::new(name).ok());
         self.count_attempt(&address_key)?;
-        let _worker = match request.extensions().get::<Account>() {
-            Some(account) => Some(account.worker().await),
-            None => None,
-        };
+        let account = account_of(request);
         let (checker, key, password) = (self.clone(), user_key.clone(), password.to_owned());
         let hash = user.and_then(|user| user.password_hash.clone());
-        let verified = self.run_blocking(move || {
+        let verified = blocking::run(&account, Some(&self.hashing), move || {
             // Counted only now, so that calls which hang up before their turn cannot fill the table with names.
             checker.count_attempt(&key)?;
             verify_password(&password, hash.as_deref())
@@ -159,6 +151,11 @@ fn client_address<T>(request: &Request<T>) -> IpAddr {
             .remote_addr()
             .map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.ip()),
     )
+}
+
+fn account_of<T>(request: &Request<T>) -> Account {
+    let account = request.extensions().get::<Account>();
+    account.cloned().unwrap_or_else(Account::of_the_cluster)
 }
 
 fn new_token_id() -> Result<TokenId, ApiError> {
@@ -271,7 +268,7 @@ pub async fn set_password(
     }
     let hash = match password.as_str() {
         "" => None,
-        password => Some(passwords.hash(password).await?),
+        password => Some(passwords.hash(&account_of(request), password).await?),
     };
     change_credentials(member, request, user, |user| {
         user.password_hash.clone_from(&hash);
@@ -396,7 +393,7 @@ pub async fn log_in(
     let secret_sha256 = Secret::from([for_page.reveal(), for_cookie.reveal()].concat()).hash();
     if let Some(response) = oidc {
         passwords.count_login(request)?;
-        super::oidc::log_in(member, response, &id, secret_sha256).await?;
+        super::oidc::log_in(member, &account_of(request), response, &id, secret_sha256).await?;
     } else if code.is_empty() {
         member.backend.catch_up().await?;
         let found = member.backend.read_view(|view| find_user(view, name));

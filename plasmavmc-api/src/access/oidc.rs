@@ -24,6 +24,8 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::logins::login_owner;
+use crate::accounts::Account;
+use crate::blocking;
 use crate::update_mask::{Update, maskable, paths};
 use crate::{ApiError, Member};
 
@@ -140,6 +142,7 @@ async fn discover(member: &Member, request: &api::Oidc) -> Result<OidcConfig, Ap
     let unusable = |why: &str| ApiError::invalid_field("issuer", format!("is not a usable provider: {why}"));
     let published = call_provider(
         member,
+        &Account::of_the_cluster(),
         &format!("{issuer}/.well-known/openid-configuration"),
         None,
         None,
@@ -181,6 +184,7 @@ async fn discover(member: &Member, request: &api::Oidc) -> Result<OidcConfig, Ap
 /// Gets JSON, or with a form, posts that.
 async fn call_provider(
     member: &Member,
+    account: &Account,
     url: &str,
     authorization: Option<String>,
     form: Option<String>,
@@ -214,7 +218,7 @@ async fn call_provider(
             serde_json::from_slice::<Value>(&body).unwrap_or_default(),
         ))
     };
-    let answer = tokio::task::spawn_blocking(call)
+    let answer = blocking::run(account, None, call)
         .await
         .map_err(|error| error.to_string())?;
     match answer.map_err(|error| error.to_string())? {
@@ -262,7 +266,12 @@ pub fn begin_login(member: &Member, redirect_uri: &str) -> api::OidcRedirect {
 }
 
 /// The claims of the ID token, and those that the provider tells only at its UserInfo endpoint.
-async fn fetch_claims(member: &Member, config: &OidcConfig, response: &api::OidcResponse) -> Result<Value, String> {
+async fn fetch_claims(
+    member: &Member,
+    account: &Account,
+    config: &OidcConfig,
+    response: &api::OidcResponse,
+) -> Result<Value, String> {
     let request = form(&[
         ("grant_type", "authorization_code"),
         ("client_id", &config.client_id),
@@ -273,7 +282,7 @@ async fn fetch_claims(member: &Member, config: &OidcConfig, response: &api::Oidc
     let [id, secret] = [&config.client_id, &config.client_secret]
         .map(|it| String::from_iter(form_urlencoded::byte_serialize(it.as_bytes())));
     let basic = (!secret.is_empty()).then(|| format!("Basic {}", BASE64_STANDARD.encode(format!("{id}:{secret}"))));
-    let tokens = call_provider(member, &config.token_endpoint, basic, Some(request)).await?;
+    let tokens = call_provider(member, account, &config.token_endpoint, basic, Some(request)).await?;
     let payload = tokens["id_token"].as_str().and_then(|token| token.split('.').nth(1));
     let payload = payload.and_then(|payload| BASE64_URL_SAFE_NO_PAD.decode(payload).ok());
     let claims = payload.and_then(|payload| serde_json::from_slice::<Value>(&payload).ok());
@@ -285,7 +294,7 @@ async fn fetch_claims(member: &Member, config: &OidcConfig, response: &api::Oidc
     if let Some((url, token)) = config.userinfo_endpoint.as_ref().zip(tokens["access_token"].as_str())
         && missing.iter().any(|claim| *claim != "email_verified")
     {
-        let info = call_provider(member, url, Some(format!("Bearer {token}")), None).await?;
+        let info = call_provider(member, account, url, Some(format!("Bearer {token}")), None).await?;
         if info["sub"] == claims["sub"] {
             missing
                 .into_iter()
@@ -298,6 +307,7 @@ async fn fetch_claims(member: &Member, config: &OidcConfig, response: &api::Oidc
 /// Stores the login of a browser, with this id and secret.
 pub async fn log_in(
     member: &Member,
+    account: &Account,
     response: &api::OidcResponse,
     id: &TokenId,
     secret_sha256: [u8; 32],
@@ -305,7 +315,7 @@ pub async fn log_in(
     let refused = |refusal: OidcRefusal| ApiError::Oidc(refusal.to_string());
     let turned_off = || ApiError::Oidc("it is not set up in this cluster".to_owned());
     let config = member.backend.read_view(stored_config).ok_or_else(turned_off)?;
-    let claims = fetch_claims(member, &config, response).await;
+    let claims = fetch_claims(member, account, &config, response).await;
     let claims = claims.map_err(|why| ApiError::Oidc(format!("the provider has not confirmed the login: {why}")))?;
     let subject = oidc::check_id_token(&config, &claims, &challenge(&response.verifier), wall_ms()).map_err(refused)?;
     let authority = member.ca_fingerprint();

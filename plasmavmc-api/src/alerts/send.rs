@@ -17,6 +17,8 @@ use plasmavmc_store::{Alerts, MailConfig};
 use serde_json::json;
 
 use crate::LocalHost;
+use crate::accounts::Account;
+use crate::blocking;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length limit of chat services.
@@ -66,7 +68,8 @@ pub struct DeliveryResult {
 
 pub async fn deliver(host: Arc<dyn LocalHost>, config: &Alerts, message: AlertMessage) -> DeliveryResult {
     let config = config.clone();
-    let outcomes = tokio::task::spawn_blocking(move || {
+    let account = Account::of_the_cluster();
+    let outcomes = blocking::run(&account, None, move || {
         let posted = config
             .webhook
             .map(|url| post_webhook(&*host, &url, &message).map_err(|why| format!("the webhook failed: {why}")));
@@ -114,7 +117,8 @@ fn post_ntfy(host: &dyn LocalHost, url: &str, message: &AlertMessage) -> Result<
 }
 
 pub async fn send_heartbeat(host: Arc<dyn LocalHost>, url: String) -> Result<(), String> {
-    let sent = tokio::task::spawn_blocking(move || send_request(&*host, &url, Request::get(&url), String::new())).await;
+    let send = move || send_request(&*host, &url, Request::get(&url), String::new());
+    let sent = blocking::run(&Account::of_the_cluster(), None, send).await;
     let sent = sent.unwrap_or_else(|error| Err(error.to_string()));
     sent.map_err(|why| format!("the heartbeat failed: {why}"))
 }

@@ -11,22 +11,19 @@ use plasmavmc_proto::api::{
     VmDefaults,
 };
 use plasmavmc_types::Role;
-use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::effects::ApplyEffects;
 use super::preview_plan;
 use crate::backend::Backend;
+use crate::blocking;
 use crate::error::ApiError;
 use crate::one_line::one_line;
 
 const MAX_TEXT_BYTES: usize = 64 << 10;
 const MAX_REMARKS: usize = 20;
 const MAX_REMARK_LEN: usize = 1000;
-
-/// A text may unfold to tens of megabytes.
-static READER: Semaphore = Semaphore::const_new(1);
 
 pub async fn plan(
     backend: &Backend,
@@ -40,11 +37,11 @@ pub async fn plan(
         return Err(ApiError::invalid_field("text", problem));
     }
     // The first reading only finds the images.
-    let parsed = match read(&request, ImageDefaults::new()).await? {
+    let parsed = match read(backend, &request, ImageDefaults::new()).await? {
         Ok(first) => {
             let images = { first }.boot_images().into_iter();
             let defaults = images.map(|image| (image.clone(), image_defaults(&image))).collect();
-            read(&request, defaults).await?
+            read(backend, &request, defaults).await?
         }
         failed => failed,
     };
@@ -76,20 +73,18 @@ pub async fn plan(
 }
 
 async fn read(
+    backend: &Backend,
     request: &PlanEnvironmentFileRequest,
     defaults: ImageDefaults,
 ) -> Result<Result<ParsedEnvironment, Vec<SourceError>>, ApiError> {
-    let turn = READER.acquire().await;
     let (name, text) = (request.name.clone(), request.text.clone());
-    let reading = tokio::task::spawn_blocking(move || {
-        // It is held to the end, also if the caller is gone.
-        let _turn = turn;
+    let reading = blocking::run(&backend.account, Some(&backend.plan_queue), move || {
         let mut source = ParsedFiles::new(Some(name).filter(|name| !name.is_empty()));
         let no_file = |_: &str| Err("!file works only on the command line: paste its text here".to_owned());
         source.add_file("line".into(), &text, &no_file);
         parse_with_defaults(source, defaults)
     });
-    reading.await.map_err(|error| ApiError::Internal(error.to_string()))
+    reading.await
 }
 
 /// The lines that a refusal is about. An error that is not about the file is passed on.

@@ -11,6 +11,7 @@ mod pools;
 mod purity;
 mod sizes;
 mod source;
+mod threads;
 
 use std::fmt;
 use std::process::ExitCode;
@@ -72,6 +73,7 @@ fn find_violations(checkout: &Checkout) -> Result<Vec<Violation>> {
         breaches.extend(leftovers::check(source));
         breaches.extend(commands::check(source));
         breaches.extend(pools::check(source));
+        breaches.extend(threads::check(source));
         breaches.extend(sizes::check(source)?);
         if purity::applies_to(&source.path) {
             breaches.extend(purity::check(source)?);

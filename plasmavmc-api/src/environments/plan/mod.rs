@@ -24,6 +24,7 @@ use plasmavmc_types::{Device, EnvironmentObject, ImageName, PoolName, Role, Shor
 
 use super::effects::ApplyEffects;
 use crate::backend::Backend;
+use crate::blocking;
 use crate::error::ApiError;
 use crate::vms::create::request_spec;
 use crate::vms::removed_volumes::ReaddedVolumes;
@@ -155,13 +156,11 @@ pub async fn plan(
         .collect();
     let voters = *backend.voters.borrow();
     // A large plan takes seconds, and while the cache is locked, this host sees no change. So it is made from a copy.
-    let worker = backend.account.worker().await;
-    let guard = std::sync::Arc::clone(&backend.plan_lock).lock_owned().await;
-    let view = backend.read_view(ClusterView::clone);
+    let cache = backend.cache.clone();
     let scope = backend.scope.clone();
     let request = request.clone();
-    let planned = tokio::task::spawn_blocking(move || {
-        let _guards = (guard, worker);
+    let planned = blocking::run(&backend.account, Some(&backend.plan_queue), move || {
+        let view = cache.read(ClusterView::clone);
         let admitter = AdmissionControl {
             scope: &scope,
             role,
@@ -171,8 +170,7 @@ pub async fn plan(
         let planned = plan::plan(&view, admitter, &declaration, &requests, checks)?;
         render::render(&scope, &requests, name, planned)
     });
-    let planned = planned.await;
-    let rendered = planned.map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
+    let rendered = planned.await??;
     check_readded_volumes(backend, effects, &rendered).await?;
     Ok(rendered)
 }
