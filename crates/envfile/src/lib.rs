@@ -4,7 +4,7 @@
 //! ```text
 //!   text --yaml--> tree (with lines) --read--> DeclaredEnvironment --> the server's plan --plan--> text
 //! ```
-//! Must never: do I/O; let a small file unfold without a limit.
+//! Must never: do I/O; let a small file unfold without a limit, or take a time that grows faster than its size.
 
 #![forbid(unsafe_code)]
 
@@ -12,6 +12,7 @@ mod check;
 pub mod defaults;
 pub mod differences;
 pub mod image_files;
+mod merge;
 pub mod new_vm;
 pub mod plan;
 pub mod read;

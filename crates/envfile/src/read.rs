@@ -18,6 +18,7 @@ use super::check;
 use super::source_map::SourceMap;
 use super::yaml::{self, MAX_BYTES, SourceError, SourceLocation, TOO_LARGE, TreeEntry, TreeValue, YamlTree};
 use crate::image_files::format_of_file;
+use crate::merge::{EXCLUSIVE_FIELDS, LABELS_FIELD, merge_trees};
 use crate::new_vm::{apply_defaults, complete_disk, general_defaults};
 
 const SECTIONS: [&str; 8] = [
@@ -42,16 +43,16 @@ pub const OUTPUT_ONLY_FIELDS: [&str; 2] = ["hosts", "cards"];
 pub const POOL_OUTPUT_FIELDS: [&str; 3] = ["ready_hosts", "problems", "health"];
 /// What servers report about a device.
 pub const DEVICE_OUTPUT_FIELDS: [&str; 4] = ["vm", "found_on", "attached", "problem"];
-/// Sets of mutually exclusive fields.
-const EXCLUSIVE_FIELDS: [&[&str]; 2] = [&["named", "bridge", "user"], &["volume", "path"]];
-/// A map whose keys the user chooses.
-const LABELS_FIELD: &str = "labels";
 const MAX_VM_COUNT: u64 = 100;
 const MAX_NAME_BYTES: usize = 200;
 /// Servers accept requests of 1 MiB, and there is more in one than the environment.
 const MAX_ENVIRONMENT_BYTES: usize = 1000 * 1024;
 /// What each VM and each error is charged, which also limits their number.
 const ITEM_BYTES: usize = 8192;
+/// What an error is charged that is known already. It takes no memory, but it took time to find.
+const REPEATED_ERROR_BYTES: usize = 1024;
+/// With more templates, an error suggests none: each would be compared with each misspelt name.
+const MAX_SUGGESTED_TEMPLATES: usize = 50;
 
 /// The contents of all files, and the environment's default name if none of them sets one.
 #[derive(Debug, Clone)]
@@ -148,6 +149,8 @@ pub fn parse_with_defaults(
     let mut reader = EnvironmentReader {
         defaults,
         errors: source.errors,
+        known_errors: BTreeSet::new(),
+        declared: BTreeMap::new(),
         source_map: SourceMap::default(),
         bytes: 0,
     };
@@ -204,6 +207,10 @@ struct Sections {
 struct EnvironmentReader {
     defaults: ImageDefaults,
     errors: Vec<SourceError>,
+    /// The location, the last part of the field, and the problem of each error.
+    known_errors: BTreeSet<(SourceLocation, String, String)>,
+    /// Each entry of a section, by its path: its location, and its position in the section.
+    declared: BTreeMap<String, (SourceLocation, usize)>,
     source_map: SourceMap,
     /// About how much memory the files have unfolded to.
     bytes: usize,
@@ -219,10 +226,12 @@ impl EnvironmentReader {
     /// Several VMs can have the same mistake, from a template or an alias.
     fn add_error(&mut self, at: &SourceLocation, field: &str, problem: impl Into<String>) {
         let problem = problem.into();
-        let last = |field: &str| field.rsplit('.').next().map(str::to_owned);
-        let is_known =
-            |known: &SourceError| known.at == *at && known.problem == problem && last(&known.field) == last(field);
-        if !self.errors.iter().any(is_known) && self.charge(ITEM_BYTES + field.len() + problem.len()) {
+        let last = field.rsplit('.').next().unwrap_or_default();
+        let key = (at.clone(), last.to_owned(), problem.clone());
+        if self.known_errors.contains(&key) {
+            self.charge(REPEATED_ERROR_BYTES);
+        } else if self.charge(ITEM_BYTES + field.len() + problem.len()) {
+            self.known_errors.insert(key);
             self.errors.push(SourceError {
                 at: at.clone(),
                 field: field.to_owned(),
@@ -297,23 +306,23 @@ impl EnvironmentReader {
     }
 
     fn add_section(&mut self, section: &str, tree: YamlTree, known: &mut Vec<TreeEntry>) {
-        for entry in self.named_entries(tree, section) {
+        for mut entry in self.named_entries(tree, section) {
             let field = format!("{section}.{}", entry.name);
-            match known.iter().find(|known| known.name == entry.name) {
-                Some(first) => {
-                    let problem = format!("is declared twice, first in {}", first.at);
-                    self.add_error(&entry.at, &field, problem);
-                }
-                // A name is copied into paths and messages.
-                None if entry.name.len() > MAX_NAME_BYTES => {
-                    self.add_error(&entry.at, section, "has a name that is too long")
-                }
-                None if matches!(section, "vms" | "templates") => known.push(TreeEntry {
-                    tree: self.key_lists_by_name(entry.tree, &field),
-                    ..entry
-                }),
-                None => known.push(entry),
+            if let Some((first, _)) = self.declared.get(&field) {
+                let problem = format!("is declared twice, first in {first}");
+                self.add_error(&entry.at, &field, problem);
+                continue;
             }
+            // A name is copied into paths and messages.
+            if entry.name.len() > MAX_NAME_BYTES {
+                self.add_error(&entry.at, section, "has a name that is too long");
+                continue;
+            }
+            if matches!(section, "vms" | "templates") {
+                entry.tree = self.key_lists_by_name(entry.tree, &field);
+            }
+            self.declared.insert(field, (entry.at.clone(), known.len()));
+            known.push(entry);
         }
     }
 
@@ -470,11 +479,21 @@ impl EnvironmentReader {
             .defaults
             .get(&entry.name)
             .map_or(empty, |it| YamlTree::clone(it));
+        // What the VM overrides is copied too.
+        self.charge(tree.bytes());
         let template = own.get("template").or(tree.get("template"));
         if let Some(template) = template.filter(|tree| !tree.is_null()).cloned() {
             let name = template.text().unwrap_or_default();
-            match sections.templates.iter().find(|known| known.name == name) {
-                Some(known) => tree = merge_trees("", tree, known.tree.clone()),
+            match self.declared.get(&format!("templates.{name}")) {
+                Some(&(_, position)) => {
+                    let known = &sections.templates[position].tree;
+                    self.charge(known.bytes());
+                    tree = merge_trees("", tree, known.clone());
+                }
+                None if sections.templates.len() > MAX_SUGGESTED_TEMPLATES => {
+                    let problem = format!("is {}, but there is no such template", template.describe_type());
+                    self.add_error(&template.at, &format!("vms.{}.template", entry.name), problem);
+                }
                 None => {
                     let known: Vec<String> = sections.templates.iter().map(|known| known.name.clone()).collect();
                     let prefix = format!("is {}", template.describe_type());
@@ -726,34 +745,6 @@ fn expand_dependencies(tree: &YamlTree) -> YamlTree {
         }
     }
     tree
-}
-
-/// Groups are combined, and everything else is replaced.
-fn merge_trees(name: &str, base: YamlTree, top: YamlTree) -> YamlTree {
-    let value = match (base.value, top.value) {
-        (TreeValue::Map(mut below), TreeValue::Map(above)) => {
-            for entry in above {
-                let excludes = |known: &TreeEntry| {
-                    let mut choices = EXCLUSIVE_FIELDS.into_iter();
-                    let both = [known.name.as_str(), entry.name.as_str()];
-                    name != LABELS_FIELD
-                        && both[0] != both[1]
-                        && choices.any(|choice| both.iter().all(|name| choice.contains(name)))
-                };
-                below.retain(|known| !excludes(known));
-                match below.iter_mut().find(|known| known.name == entry.name) {
-                    Some(known) => {
-                        known.tree = merge_trees(&entry.name, known.tree.clone(), entry.tree);
-                        known.at = entry.at;
-                    }
-                    None => below.push(entry),
-                }
-            }
-            TreeValue::Map(below)
-        }
-        (_, value) => value,
-    };
-    YamlTree { at: top.at, value }
 }
 
 /// A reference to a VM with `count` covers all its instances. From one of these instances, it covers only the earlier

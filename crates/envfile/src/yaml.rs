@@ -3,7 +3,7 @@
 //!
 //! Must never: copy or nest values without a limit, because files come from others, too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -181,6 +181,8 @@ enum PartialCollection {
     List(Vec<YamlTree>),
     Map {
         entries: Vec<TreeEntry>,
+        /// The line of each entry, by its name.
+        lines: BTreeMap<String, usize>,
         /// The name whose value comes next.
         name: Option<(String, SourceLocation)>,
         /// The values of merge keys.
@@ -233,6 +235,7 @@ impl TreeBuilder<'_> {
                 self.check_tag(tag.as_deref(), line);
                 let content = PartialCollection::Map {
                     entries: Vec::new(),
+                    lines: BTreeMap::new(),
                     name: None,
                     merged: Vec::new(),
                 };
@@ -297,13 +300,14 @@ impl TreeBuilder<'_> {
                 _ => groups.push(tree),
             }
         }
+        let mut names: BTreeSet<String> = entries.iter().map(|entry| entry.name.clone()).collect();
         for group in groups {
             let TreeValue::Map(others) = group.value else {
                 self.add_error(group.at.line, "<< requires a group of fields, such as <<: *common");
                 continue;
             };
             for other in others {
-                if !entries.iter().any(|entry| entry.name == other.name) {
+                if names.insert(other.name.clone()) {
                     entries.push(other);
                 }
             }
@@ -320,7 +324,12 @@ impl TreeBuilder<'_> {
         match self.open.last_mut().map(|open| &mut open.content) {
             None => self.documents.push(tree),
             Some(PartialCollection::List(items)) => items.push(tree),
-            Some(PartialCollection::Map { entries, name, merged }) => match name.take() {
+            Some(PartialCollection::Map {
+                entries,
+                lines,
+                name,
+                merged,
+            }) => match name.take() {
                 None => match key_text(&tree) {
                     Some(text) => *name = Some((text, tree.at)),
                     None => {
@@ -332,12 +341,15 @@ impl TreeBuilder<'_> {
                     }
                 },
                 Some((name, _)) if name == "<<" => merged.push(tree),
-                Some((name, at)) => match entries.iter().find(|entry| entry.name == name) {
+                Some((name, at)) => match lines.get(&name) {
                     Some(first) => {
-                        let problem = format!("{name} is specified twice, first on line {}", first.at.line);
+                        let problem = format!("{name} is specified twice, first on line {first}");
                         self.add_error(at.line, problem);
                     }
-                    None => entries.push(TreeEntry { name, at, tree }),
+                    None => {
+                        lines.insert(name.clone(), at.line);
+                        entries.push(TreeEntry { name, at, tree });
+                    }
                 },
             },
         }
