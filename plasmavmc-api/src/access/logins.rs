@@ -42,6 +42,11 @@ const MAX_ATTEMPTS_PER_ADDRESS: u32 = 10;
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
 /// The limit for one user from all addresses together. It is higher, so that one address cannot lock a user out.
 const MAX_ATTEMPTS_PER_USER: u32 = 3 * MAX_ATTEMPTS_PER_ADDRESS;
+/// Beyond that limit, an address still gets its first attempts, so that a few addresses cannot lock a user out either. A
+/// login with a second factor takes two.
+const FIRST_ATTEMPTS_PER_ADDRESS: u32 = 3;
+/// The limit for one user, including those.
+const MAX_FIRST_ATTEMPTS_PER_USER: u32 = 10 * MAX_ATTEMPTS_PER_USER;
 /// Above this number of tracked addresses and users, a new one replaces the address with the fewest attempts, so a flood
 /// locks nobody out. No user is replaced. Each one has cost a hash, and a window has time for only some thousands.
 const MAX_RATE_LIMIT_KEYS: usize = 20_000;
@@ -80,13 +85,13 @@ impl PasswordChecker {
     ) -> Result<R, ApiError> {
         let address_key = RateLimitKey::Address(client_address(request));
         let user_key = RateLimitKey::User(UserName::new(name).ok());
-        self.count_attempt(&address_key)?;
+        let max_for_user = max_attempts_per_user(self.count_attempt(&address_key)?);
         let account = account_of(request);
         let (checker, key, password) = (self.clone(), user_key.clone(), password.to_owned());
         let hash = user.and_then(|user| user.password_hash.clone());
         let verified = blocking::run(&account, Some(&self.hashing), move || {
             // Counted only now, so that calls which hang up before their turn cannot fill the table with names.
-            checker.count_attempt(&key)?;
+            checker.count_attempt_up_to(&key, max_for_user)?;
             verify_password(&password, hash.as_deref())
         });
         verified.await??;
@@ -101,11 +106,16 @@ impl PasswordChecker {
         Ok(passed)
     }
 
-    fn count_attempt(&self, limit_key: &RateLimitKey) -> Result<(), ApiError> {
+    /// Returns the number of this attempt in its window.
+    fn count_attempt(&self, limit_key: &RateLimitKey) -> Result<u32, ApiError> {
         let max = match limit_key {
             RateLimitKey::Address(_) => MAX_ATTEMPTS_PER_ADDRESS,
             RateLimitKey::User(_) => MAX_ATTEMPTS_PER_USER,
         };
+        self.count_attempt_up_to(limit_key, max)
+    }
+
+    fn count_attempt_up_to(&self, limit_key: &RateLimitKey, max: u32) -> Result<u32, ApiError> {
         let mut tries = self.attempts.lock();
         let now = Instant::now();
         tries.retain(|_, (since, _)| now.duration_since(*since) < ATTEMPT_WINDOW);
@@ -119,13 +129,23 @@ impl PasswordChecker {
                 tries.remove(&evicted);
             }
         }
-        tries.entry(limit_key.clone()).or_insert((now, 0)).1 += 1;
-        Ok(())
+        let (_, count) = tries.entry(limit_key.clone()).or_insert((now, 0));
+        *count += 1;
+        Ok(*count)
     }
 
     /// Counts a login by single sign-on, which makes this server call the provider.
     pub(super) fn count_login<T>(&self, request: &Request<T>) -> Result<(), ApiError> {
         self.count_attempt(&RateLimitKey::Address(client_address(request)))
+            .map(drop)
+    }
+}
+
+fn max_attempts_per_user(attempt_of_address: u32) -> u32 {
+    if attempt_of_address <= FIRST_ATTEMPTS_PER_ADDRESS {
+        MAX_FIRST_ATTEMPTS_PER_USER
+    } else {
+        MAX_ATTEMPTS_PER_USER
     }
 }
 
@@ -512,12 +532,12 @@ mod tests {
         let flood = flood.map(|number| (address(number), (Instant::now(), MAX_ATTEMPTS_PER_ADDRESS)));
         passwords.attempts.lock().extend(flood);
         for newcomer in [address(0), RateLimitKey::User(UserName::new("bob").ok())] {
-            assert_eq!(passwords.count_attempt(&newcomer), Ok(()));
+            assert_eq!(passwords.count_attempt(&newcomer), Ok(1));
         }
         assert!(passwords.count_attempt(&alice).is_err());
         // This counter is the lowest of all.
         let bob = RateLimitKey::User(UserName::new("bob").ok());
-        assert_eq!(passwords.count_attempt(&address(u32::MAX)), Ok(()));
+        assert_eq!(passwords.count_attempt(&address(u32::MAX)), Ok(1));
         assert!(passwords.attempts.lock().contains_key(&bob));
         assert_eq!(passwords.attempts.lock().len(), MAX_RATE_LIMIT_KEYS);
     }
@@ -533,13 +553,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_addresses_share_the_tries_for_one_user() {
+    async fn many_addresses_share_the_tries_for_one_user_and_leave_a_few_to_each_other_one() {
         let passwords = PasswordChecker::default();
         let alice = RateLimitKey::User(UserName::new("alice").ok());
         assert!((0..MAX_ATTEMPTS_PER_USER).all(|_| passwords.count_attempt(&alice).is_ok()));
-        let refused = passwords
-            .verify(&Request::new(()), "alice", None, "guess", || Ok(()))
-            .await;
-        assert_eq!(refused, Err(BrowserLoginError::TooManyAttempts.into()));
+        let guess = async |passwords: &PasswordChecker| {
+            let request = Request::new(());
+            passwords.verify(&request, "alice", None, "guess", || Ok(())).await
+        };
+        for _ in 0..FIRST_ATTEMPTS_PER_ADDRESS {
+            assert_eq!(guess(&passwords).await, Err(BrowserLoginError::WrongPassword.into()));
+        }
+        assert_eq!(guess(&passwords).await, Err(BrowserLoginError::TooManyAttempts.into()));
+
+        let besieged = PasswordChecker::default();
+        let attempts = (Instant::now(), MAX_FIRST_ATTEMPTS_PER_USER);
+        besieged.attempts.lock().insert(alice, attempts);
+        assert_eq!(guess(&besieged).await, Err(BrowserLoginError::TooManyAttempts.into()));
     }
 }
