@@ -147,7 +147,12 @@ fn serialize(form: OutputFormat, value: &impl Serialize) -> String {
 /// Prints to standard error in every output format, also with `--quiet`.
 pub fn print_warning(text: &str) {
     // If standard error is closed, nobody can be informed about it.
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{}", without_escapes(text));
+}
+
+/// Notes and questions quote files and servers, which must not control the terminal.
+pub fn without_escapes(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', " ")
 }
 
 /// Prints a text and a newline. If the reader has closed the output, the command ends silently.

@@ -561,3 +561,8 @@ fn json_and_yaml_of_a_list() {
         "- id: 1\n  name: h1\n  address: ''\n  role: ''\n  is_reachable: false\n  is_witness: false",
     );
 }
+
+#[test]
+fn a_note_cannot_control_the_terminal() {
+    assert_eq!(super::without_escapes("a\u{1b}[2J\r\u{9b}b\nc"), "a [2J  b\nc");
+}

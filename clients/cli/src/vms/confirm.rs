@@ -3,12 +3,14 @@
 use std::io::{BufRead, IsTerminal, Write};
 
 use crate::failure::Failure;
+use crate::show::without_escapes;
 
 /// Succeeds if the answer is yes, or if there is no terminal.
 pub fn confirm(question: &str) -> Result<(), Failure> {
     if !is_interactive() {
         return Ok(());
     }
+    let question = without_escapes(question);
     let mut answer = String::new();
     let result =
         write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| std::io::stdin().lock().read_line(&mut answer));
