@@ -78,10 +78,16 @@ pub fn parse_vm_id(first: &ImportVmRequest) -> Result<VmId, ApiError> {
         .map_err(|_| ApiError::invalid_field("uuid", format!("must be a UUID, not {:?}", first.uuid)))
 }
 
-/// A VM keeps its UUID, unless kept disks are named after it: they would be deleted with the new VM.
+/// A VM keeps its UUID, unless kept disks are named after it: they would be deleted with the new VM. Nor does a
+/// file inherit the backups of a deleted VM by naming its UUID.
 fn choose_vm_id(view: &ClusterView, first: &ImportVmRequest) -> Result<VmId, ApiError> {
     let wanted = (!first.uuid.is_empty()).then(|| parse_vm_id(first)).transpose()?;
-    let is_usable = |vm: &VmId| !view.kept_disks.contains_key(vm);
+    let has_backups = |vm: &VmId| {
+        view.deleted_vms
+            .get(vm)
+            .is_some_and(|deleted| deleted.value.has_backups)
+    };
+    let is_usable = |vm: &VmId| !view.kept_disks.contains_key(vm) && !has_backups(vm);
     Ok(wanted
         .filter(is_usable)
         .unwrap_or_else(|| VmId::from_uuid(Uuid::new_v4())))
@@ -210,6 +216,7 @@ impl TransferService for Api {
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_core::stored::{DeletedVm, Entry};
     use plasmavmc_types::OperationError;
 
     use super::*;
@@ -229,5 +236,24 @@ mod tests {
         let status = with_reasons("h2".to_owned(), opened).map(drop).unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unavailable);
         assert!(status.message().starts_with("host h2 "), "{status}");
+    }
+
+    #[test]
+    fn an_import_gets_the_uuid_of_a_deleted_vm_only_if_that_had_no_backups() {
+        let vm = VmId::from_uuid(Uuid::from_u128(7));
+        let request = ImportVmRequest {
+            uuid: vm.to_string(),
+            ..ImportVmRequest::default()
+        };
+        for has_backups in [false, true] {
+            let mut view = ClusterView::default();
+            let deleted = DeletedVm {
+                at_ms: 1,
+                recovery: 0,
+                has_backups,
+            };
+            view.put(Entry::DeletedVm(vm, deleted), 1);
+            assert_eq!(choose_vm_id(&view, &request).unwrap() != vm, has_backups);
+        }
     }
 }

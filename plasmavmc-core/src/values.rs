@@ -417,6 +417,9 @@ pub struct DeletedVm {
     pub at_ms: u64,
     /// The [`QuorumRecovery::generation`] of the cluster at that time.
     pub recovery: u32,
+    /// Backups are found by the id of their VM, so no other VM may get this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_backups: bool,
 }
 
 /// Records that the disks of a deleted VM were kept. Only the hosts know which of them still exist.

@@ -71,6 +71,8 @@ impl<'a> ControlPlanner<'a> {
         let deleted = DeletedVm {
             at_ms: self.now_ms,
             recovery: self.view.settings().recovery.generation,
+            has_backups: earlier.is_some_and(|earlier| earlier.value.has_backups)
+                || !crate::snapshots::restore_points(self.view, id).backups.is_empty(),
         };
         change.expect_unchanged(key, earlier).put(Entry::DeletedVm(id, deleted))
     }

@@ -577,7 +577,14 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
     };
     entries.push(Entry::Oidc(super::SingletonId, oidc));
     entries.push(ceph_clients(host, vm));
-    entries.push(Entry::DeletedVm(vm_id(4), DeletedVm { at_ms: 17, recovery: 0 }));
+    entries.push(Entry::DeletedVm(
+        vm_id(4),
+        DeletedVm {
+            at_ms: 17,
+            recovery: 0,
+            has_backups: false,
+        },
+    ));
     entries
 }
 

@@ -206,7 +206,14 @@ fn a_vm_that_was_deleted_while_its_host_was_away_is_killed() {
         let (vm, _) = place.create(small("deleted")).await;
         let pid = pid_of(&place.until_running(vm).await);
         agent.stop().await;
-        let deleted = Entry::DeletedVm(vm, DeletedVm { at_ms: 1, recovery: 0 });
+        let deleted = Entry::DeletedVm(
+            vm,
+            DeletedVm {
+                at_ms: 1,
+                recovery: 0,
+                has_backups: false,
+            },
+        );
         let purge = Transaction::new().purge_vm(vm, &place.vm(vm)).create(deleted);
         place.write(purge).await;
         let agent = place.agent().await;
