@@ -45,14 +45,15 @@ const MAX_ERROR_LEN: usize = 200;
 #[derive(Debug, Clone)]
 pub struct AuditLog {
     records: mpsc::Sender<AuditRecord>,
+    membership: MembershipWatch,
 }
 
 impl AuditLog {
     /// Starts the task that writes. It ends when all clones are gone.
     pub fn start(membership: MembershipWatch) -> Self {
         let (records, queue) = mpsc::channel(QUEUE_CAPACITY);
-        task::spawn(run_writer(membership, queue));
-        Self { records }
+        task::spawn(run_writer(membership.clone(), queue));
+        Self { records, membership }
     }
 
     /// Starts auditing a call. `path`: `/plasmavmc.VmService/StopVm`.
@@ -97,6 +98,18 @@ impl AuditedCall {
         self.record.token = token.to_string();
     }
 
+    /// The name of what the call is about. That of a login counts only if there is such a user, because people type their
+    /// password into the wrong field.
+    pub fn object(&self) -> Option<&str> {
+        let name = self.target.get()?;
+        if self.record.call != "LogIn" {
+            return Some(name);
+        }
+        let member = current_member(&self.audit.membership).ok()?;
+        let is_user = |view: &ClusterView| view.users.keys().any(|user| user.as_str() == name);
+        member.backend.read_view(is_user).then_some(name)
+    }
+
     pub fn finish(mut self, outcome: CallOutcome) {
         self.record.outcome = outcome;
     }
@@ -109,7 +122,7 @@ impl Drop for AuditedCall {
         }
         let record = AuditRecord {
             at_ms: wall_ms(),
-            target: self.target.get().unwrap_or_default().to_owned(),
+            target: self.object().unwrap_or_default().to_owned(),
             ..self.record.clone()
         };
         if record.outcome == CallOutcome::Abandoned {

@@ -140,7 +140,7 @@ pub async fn handle_call(
     let took = began.elapsed();
     // A call that fails at once has its status in the response headers; a stream may fail later.
     let status = Status::from_header_map(response.headers());
-    if let Some(object) = call.target.get() {
+    if let Some(object) = call.object() {
         span.record("object", object);
     }
     call.is_mutation &= response.extensions().get::<ReadOnlyMarker>().is_none();

@@ -19,15 +19,13 @@ const SSH_KEY_TYPES: [&str; 5] = [
 ];
 
 fn check_ssh_key(text: &str) -> Option<String> {
-    let begin: String = text.chars().take(20).collect();
     if text.contains(char::is_control) {
         Some("has more than one line: a public key must be a single line".to_owned())
     } else if text.starts_with("-----BEGIN") {
         Some("is a private key: specify the public key (the .pub file) instead".to_owned())
     } else if !SSH_KEY_TYPES.iter().any(|kind| text.starts_with(kind)) || !text.contains(' ') {
-        Some(format!(
-            "begins with {begin:?}, but a public key begins with ssh-ed25519, ssh-rsa or ecdsa-sha2-"
-        ))
+        // The text is not quoted: it may be a password, and errors reach logs and reports.
+        Some("is not a public key, which begins with ssh-ed25519, ssh-rsa or ecdsa-sha2- and has a space".to_owned())
     } else if text.len() > 16 << 10 {
         Some(format!("has {} bytes, at most 16384 are allowed", text.len()))
     } else {
@@ -137,7 +135,7 @@ mod tests {
         let table = [
             ("-----BEGIN OPENSSH PRIVATE KEY-----", "private key"),
             ("ssh-rsa A\nssh-rsa B", "more than one line"),
-            ("~/.ssh/id_ed25519.pub", "begins with \"~/.ssh/id"),
+            ("~/.ssh/id_ed25519.pub", "is not a public key"),
             ("ssh-rsa", "begins with"),
         ];
         for (bad, why) in table {

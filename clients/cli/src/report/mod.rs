@@ -21,6 +21,7 @@ use redact::redact_secrets;
 use crate::args::{EventsArgs, ReportArgs};
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
+use crate::private_file::PrivateFile;
 use crate::show::{drill_text, event_line, format_timestamp, operation_text, print};
 use crate::{events, operations, vms};
 
@@ -44,7 +45,9 @@ pub async fn run(context: &Context, args: ReportArgs) -> Result<(), Failure> {
     let missing = report.missing.len();
     let failure = |error| Failure::io(format!("write {}", to.display()), error);
     let bytes = report.into_tar().map_err(failure)?;
-    tokio::fs::write(&to, bytes).await.map_err(failure)?;
+    let mut file = PrivateFile::create(&to).map_err(failure)?;
+    file.write(&bytes).map_err(failure)?;
+    file.persist().map_err(failure)?;
     if missing > 0 {
         context.print_note(&format!(
             "missing.txt in the report lists what could not be collected ({missing})"
@@ -180,7 +183,7 @@ impl Report {
     fn add_file(&mut self, name: &str, text: &str) {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
-        header.set_mode(0o644);
+        header.set_mode(0o600);
         header.set_mtime(self.modified_s);
         let path = format!("{}/{name}", self.directory);
         if let Err(error) = self.archive.append_data(&mut header, path, text.as_bytes()) {

@@ -44,11 +44,16 @@ fn a_report_has_the_logs_of_all_hosts_and_no_planted_secret() {
             plasmavmc image pull a --url 'http://127.0.0.1:1/a.qcow2?signature=PLANTED6' --format qcow2 --sha256 $(printf %064d 0) --timeout 5s || true
             plasmavmc backup target add nas $LAB/nas >secrets 2>&1
             plasmavmc user add ann --role viewer >>secrets 2>&1; plasmavmc cluster token >>secrets 2>&1
+            token=$(plasmavmc user add bea --role admin -q | cut -d. -f1,2)
+            post() { curl -qsSik --noproxy '*' -H "content-type: application/$1" "${@:3}" https://$PLASMAVMC_SERVER/$2; }
+            printf '\0\0\0\0\n\n\bPLANTED7' >login; says 'grpc-status: 16' post grpc plasmavmc.UserService/LogIn --data-binary @login
+            says 'public key' post json api/v1/vms -H "authorization: Bearer $token" -d '{"name": "a", "cloud_init": {"ssh_keys": ["PLANTED8"]}}'
             grep -oE '[0-9a-zA-Z]{26,}' secrets >patterns; echo PLANTED >>patterns
 
             plasmavmc cluster drill --no-wait >id; soon says 'quorum: ok' plasmavmc op get $(<id); plasmavmc op cancel $(<id)
 
             plasmavmc report --to report.tar; mkdir report; tar xf report.tar -C report --strip-components 1
+            says '^600$' stat -c %a report.tar
             for host in h1 h2 h3; do
                 says INFO cat report/hosts/$host/log.txt; says 'QEMU emulator' cat report/hosts/$host/qemu.txt
             done
