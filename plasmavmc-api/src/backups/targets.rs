@@ -1,11 +1,13 @@
 //! Adds, changes and shows backup targets.
 
 use std::num::{NonZeroU32, NonZeroU64};
+use std::path::{Component, Path};
 use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::backups;
 use plasmavmc_core::backups::targets::find_target;
+use plasmavmc_core::pools::is_system_directory;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api;
@@ -217,7 +219,22 @@ pub async fn update(
     backend.change_returning(store).await
 }
 
+/// An admin of the cluster is not root on its hosts, and so must not make them write into their own system.
+pub(crate) fn check_directory(url: &str) -> Result<(), ApiError> {
+    let directory = Path::new(url);
+    if !directory.is_absolute() {
+        return Ok(());
+    }
+    let goes_up = directory.components().any(|part| part == Component::ParentDir);
+    if goes_up || directory.parent().is_none() || is_system_directory(directory) {
+        let problem = "must not contain '..' or be in a system directory: choose one below /mnt or /srv";
+        return Err(ApiError::invalid_field("url", problem));
+    }
+    Ok(())
+}
+
 async fn ensure_repository(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
+    check_directory(&repository.url)?;
     // A given key implies an existing repository. A typo must not create an empty one.
     let opened = if has_key {
         host.open_repository(repository).await

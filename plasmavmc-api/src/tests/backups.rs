@@ -8,7 +8,7 @@ use plasmavmc_types::{Backup, BackupManifest, BackupTarget, DiskTask, Repository
 use super::networks::{plugged, private};
 use super::*;
 use crate::backups::restore::VmRestore;
-use crate::backups::{plans, settings};
+use crate::backups::{plans, settings, targets};
 use crate::networks::create as create_network;
 
 fn with_target() -> ClusterView {
@@ -135,6 +135,16 @@ fn a_shorter_retention_says_what_it_costs_and_needs_consent() {
     assert!(decide(7, true, Ok(backups.clone())).is_ok());
     assert!(decide(10, false, Ok(backups)).is_ok());
     assert!(decide(15, false, Err("no answer".to_owned())).is_ok());
+}
+
+#[test]
+fn a_target_is_not_in_a_system_directory() {
+    for url in ["/", "/etc/cron.d", "//usr/./lib", "/mnt/../etc"] {
+        check_fields(targets::check_directory(url), &["url"]);
+    }
+    for url in ["/mnt/nas", "/etcetera", "sftp:nas:/etc/../vms"] {
+        targets::check_directory(url).unwrap();
+    }
 }
 
 /// A cluster with the network `inner`, and maybe a VM in it.
