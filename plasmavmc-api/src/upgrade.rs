@@ -86,6 +86,9 @@ impl UpgradeService for Api {
         }
         let peers = peer_statuses(&*self.member()?).await?;
         call.submit_workflow(|mut items, view, _| {
+            if request.allow_older && !request.version.is_empty() {
+                versions::check_way_back(view, &request.version)?;
+            }
             let named: BTreeSet<HostId> = request
                 .hosts
                 .iter()

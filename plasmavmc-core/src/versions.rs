@@ -111,6 +111,22 @@ pub fn previous_version(view: &ClusterView) -> Option<&str> {
     previous.map(|it| it.version.as_str())
 }
 
+/// Refuses to go back to any version but one that a host has, or has come from. An older one is still signed, but may have
+/// a flaw that makes an admin root.
+pub fn check_way_back(view: &ClusterView, version: &str) -> Result<(), Rejection> {
+    let known = view
+        .host_records()
+        .flat_map(|host| [host.software(), host.previous_software()]);
+    if known.flatten().any(|software| software.version == version) {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot go back to version {version}, because no host has it or was last upgraded from it: only root can install \
+         it, with apt on each host"
+    );
+    Err(rejection(Reason::NotAllowed, message))
+}
+
 #[cfg(test)]
 mod tests {
     use plasmavmc_types::Software;
@@ -186,5 +202,13 @@ mod tests {
             assert_eq!(previous_version(&cluster(histories)), expected, "{histories:?}");
         }
         assert_eq!(previous_version(&finished(cluster(["1.1 2.0"; 3]))), None);
+    }
+
+    #[test]
+    fn the_way_back_leads_only_to_a_version_that_a_host_has_or_has_come_from() {
+        let view = cluster(["1.0 1.1 1.2", "1.0 1.1 1.2", "1.2"]);
+        for (version, is_allowed) in [("1.2", true), ("1.1", true), ("1.0", false), ("0.9", false)] {
+            assert_eq!(check_way_back(&view, version).is_ok(), is_allowed, "{version}");
+        }
     }
 }
