@@ -14,7 +14,7 @@
 //! | a deleted volume in Ceph | its name `plasmavmc.deleted-ID`, which the deletion gave it | `disks::fences::purge` |
 //! | a surplus replica | `is_surplus` in the record of the replicas, while enough others are in sync and alive | `replicas::replica` |
 //! | the old data of a replica that has no room for a resync | the commit that makes it `is_incomplete` | `snapshots::discard` |
-//! | a replica's copy of a removed disk | the status lists the volume as removed, and the primary has a file of it | `disks::replicas::files` |
+//! | a replica's copy of a removed disk | the status lists the volume as removed, its id file calls it `expendable`, and the primary has a file of it | `disks::replicas::files` |
 //! | the old files of a moved disk | `disk_move` in the phase `Committed` | `disks::moving` |
 //! | a temporary VM: an opened backup | `temporary` in its record, with the deadline | `backups::temporary` |
 //! | a temporary VM: a restore test, rehearsal or drill | `temporary` in its record, and the end of its operation | `backups::temporary` |
@@ -24,11 +24,11 @@
 //! | the snapshots of disks that a restore has replaced | those of `undo`, to which they belong | `snapshots::consent` |
 //! | what a guest has written during a live restore | `may_discard` in the next restore | `snapshots::consent` |
 //! | sealed layers, RBD snapshots, firmware archives, checksum tables | *released* by the VM's restore points and open operations. No layer while the disk or a snapshot is damaged | `snapshots::seals`, `snapshots::tree` |
-//! | staged files, and the files of an `undo` that is gone | *released* by all restore points and open operations | `snapshots::needed_tags` |
+//! | staged files, and the files of an `undo` that is gone | *released* by all restore points and open operations. In a shared directory, only those of a VM or an operation that the store knows | `snapshots::needed_tags` |
 //! | the temporary snapshot and images of a clone | an item of its workflow; for an image, also its reserved name once that item has ended | `operations::workflow` |
 //! | **Backups** | | |
 //! | an old backup | the retention of the plan that it names, after a newer backup. A shorter one needs consent | `backups::retention`, `crates/backup` |
-//! | data in a repository | *released* by its backups, at two prunings a day apart | `backups::transfer::may_prune`, `crates/backup` |
+//! | data in a repository | its mark in the index, a day old. It is marked only when *released*: every backup that has a receipt, or that the store knows, is listed and whole, and none needs it | `backups::faults`, `crates/backup` |
 //! | the network of a rehearsal | its `stand_in`, once that rehearsal has ended and no VM uses it | `backups::rehearsal` |
 //! | **Images** | | |
 //! | the file of an image | `/dropped-images/DIGEST`, while no record and no header in the pool names it | `vms::volumes::unused_images` |

@@ -52,20 +52,13 @@ pub fn utc_offset_s(zone: &str) -> Option<i32> {
     Some(jiff::tz::TimeZone::get(zone).ok()?.to_offset(now).seconds())
 }
 
-/// Numbers for the hour, the day, the ISO week, the month and the year of a time, in this host's time zone.
-pub fn calendar_periods(wall_ms: u64) -> [i64; 5] {
+/// In this host's time zone.
+pub fn calendar_periods(wall_ms: u64) -> plasmavmc_types::CalendarPeriods {
     let time = jiff::Timestamp::from_millisecond(wall_ms.cast_signed()).unwrap_or_default();
-    let time = jiff::tz::TimeZone::system().to_datetime(time);
-    let year = i64::from(time.year());
-    let day = year * 400 + i64::from(time.day_of_year());
-    let week = year * 60 + i64::from(time.date().iso_week_date().week());
-    [
-        day * 24 + i64::from(time.hour()),
-        day,
-        week,
-        year * 12 + i64::from(time.month()),
-        year,
-    ]
+    let offset = jiff::tz::TimeZone::system().to_offset(time);
+    let local = offset.to_datetime(time);
+    let local_s = time.as_second() + i64::from(offset.seconds());
+    plasmavmc_types::CalendarPeriods::new(local_s, local.year(), local.month())
 }
 
 #[cfg(test)]

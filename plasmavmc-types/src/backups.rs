@@ -189,6 +189,58 @@ impl Retention {
         monthly: 6,
         yearly: 0,
     };
+
+    fn counts(self) -> [u32; 6] {
+        // The newest backup always stays.
+        [
+            self.last.max(1),
+            self.hourly,
+            self.daily,
+            self.weekly,
+            self.monthly,
+            self.yearly,
+        ]
+    }
+
+    pub fn is_shorter_than(self, other: Self) -> bool {
+        self.counts()
+            .into_iter()
+            .zip(other.counts())
+            .any(|(own, other)| own < other)
+    }
+
+    /// For each backup of one VM, newest first, whether it stays. As in restic, a rule with room to spare keeps the oldest.
+    pub fn keeps(self, backups: &[CalendarPeriods]) -> Vec<bool> {
+        let [last, mut left @ ..] = self.counts();
+        let stays = |index: usize| {
+            let mut is_kept = index < last as usize;
+            let is_oldest = index + 1 == backups.len();
+            for (rule, left) in left.iter_mut().enumerate() {
+                let is_last_of_period = index == 0 || backups[index - 1].0[rule] != backups[index].0[rule];
+                if *left > 0 && (is_last_of_period || is_oldest) {
+                    *left -= 1;
+                    is_kept = true;
+                }
+            }
+            is_kept
+        };
+        (0..backups.len()).map(stays).collect()
+    }
+}
+
+/// Numbers for the hour, the day, the week, the month and the year in which a local time lies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CalendarPeriods([i64; 5]);
+
+impl CalendarPeriods {
+    /// `local_s` is the Unix time plus the offset of the time zone.
+    pub fn new(local_s: i64, year: i16, month: i8) -> Self {
+        let day = local_s.div_euclid(86_400);
+        // Weeks begin on Monday, and day 0 was a Thursday.
+        let week = (day + 3).div_euclid(7);
+        let year = i64::from(year);
+        Self([local_s.div_euclid(3600), day, week, year * 12 + i64::from(month), year])
+    }
 }
 
 /// A backup in a repository.

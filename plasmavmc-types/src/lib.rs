@@ -46,8 +46,8 @@ mod vms;
 pub use access::Role;
 pub use address::{Address, GROUP_SOCKET_NAME, SYSTEM_RUN_DIR, local_socket_name};
 pub use backups::{
-    Backup, BackupManifest, BackupPlan, BackupTarget, MaintenanceFailure, RehearsalResult, Repository, Retention,
-    TargetOutage, TargetWatch,
+    Backup, BackupManifest, BackupPlan, BackupTarget, CalendarPeriods, MaintenanceFailure, RehearsalResult, Repository,
+    Retention, TargetOutage, TargetWatch,
 };
 pub use cpu_features::CpuFeatureSet;
 pub use devices::{

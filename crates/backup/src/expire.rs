@@ -89,9 +89,7 @@ fn delete_expired(
         snapshot.time = received_at(directory, snapshot)?.to_zoned(zone.clone());
     }
     let kept = recent.select(&mut snapshots, Timestamp::now());
-    let old = expired_backups(snapshots, keep)?
-        .into_iter()
-        .map(|snapshot| snapshot.id);
+    let old = expired_backups(snapshots, keep).into_iter().map(|snapshot| snapshot.id);
     let old: Vec<_> = old
         .filter(|id| !kept.contains(id) && !claimed.contains(id.to_hex().as_str()))
         .collect();

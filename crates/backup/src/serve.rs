@@ -1,5 +1,6 @@
 //! The process that works on a repository.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::process::ExitCode;
@@ -8,14 +9,12 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use plasmavmc_backup_protocol::{Backup, BackupError, WorkerFrame, WorkerRequest};
-use plasmavmc_types::{ClusterId, Inventory, Repository, Retention, VmId};
-use rustic_core::KeepOptions;
+use plasmavmc_types::{CalendarPeriods, ClusterId, Inventory, Repository, Retention, VmId};
 use rustic_core::jiff::{Timestamp, Zoned};
 use rustic_core::repofile::SnapshotFile;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::cache::MetadataCache;
-use crate::error::from_rustic;
 use crate::lock::{LockPurpose, with_shared_lock};
 use crate::read::{BackupTree, parse_backup};
 use crate::repository::OpenRepository;
@@ -118,7 +117,7 @@ fn handle_request(
             snapshots.retain(|it| {
                 parse_backup(it).is_some_and(|it| ids.contains(&it.vm) && may_expire(&inventory, &it, cluster, now_ms))
             });
-            for snapshot in expired_backups_of(snapshots, &ids, plan.as_str(), keep)? {
+            for snapshot in expired_backups_of(snapshots, &ids, plan.as_str(), keep) {
                 receipts::delete_snapshot(&opened, *snapshot.id)?;
             }
         }
@@ -156,7 +155,7 @@ fn discard_repository(repository: &OpenRepository) -> Result<(), BackupError> {
 }
 
 /// The backups that are not to be kept, for each VM and plan by itself.
-pub fn expired_backups(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
+pub fn expired_backups(snapshots: Vec<SnapshotFile>, keep: Retention) -> Vec<SnapshotFile> {
     let mut groups = BTreeMap::<_, Vec<SnapshotFile>>::new();
     for snapshot in snapshots {
         if let Some(backup) = parse_backup(&snapshot) {
@@ -165,9 +164,9 @@ pub fn expired_backups(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<
     }
     let mut expired = Vec::new();
     for snapshots in groups.into_values() {
-        expired.extend(apply_retention(snapshots, keep)?);
+        expired.extend(apply_retention(snapshots, keep));
     }
-    Ok(expired)
+    expired
 }
 
 /// The same for one plan and one VM, whose backups under all of its ids count together.
@@ -176,27 +175,25 @@ fn expired_backups_of(
     ids: &[VmId],
     plan: &str,
     keep: Retention,
-) -> Result<Vec<SnapshotFile>, BackupError> {
+) -> Vec<SnapshotFile> {
     snapshots.retain(|snapshot| parse_backup(snapshot).is_some_and(|it| ids.contains(&it.vm) && it.plan == plan));
     apply_retention(snapshots, keep)
 }
 
 /// Returns the backups that are not to be kept.
-fn apply_retention(mut snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
+fn apply_retention(mut snapshots: Vec<SnapshotFile>, keep: Retention) -> Vec<SnapshotFile> {
     // One that is dated in the future must not take the place of a real one, not even by a minute: the clock may have been
     // set back, and the backup that was just made would expire.
     let now_ms = owners::now_ms();
     snapshots.retain(|it| !parse_backup(it).is_some_and(|it| it.created_at_ms > now_ms));
-    let count = |count: u32| Some(i32::try_from(count).unwrap_or(i32::MAX));
-    let mut options = KeepOptions::default();
-    // Whatever is asked, the newest one stays.
-    (options.keep_last, options.keep_daily) = (count(keep.last.max(1)), count(keep.daily));
-    (options.keep_weekly, options.keep_monthly) = (count(keep.weekly), count(keep.monthly));
-    options.keep_hourly = count(keep.hourly);
-    options.keep_yearly = count(keep.yearly);
-    let judged = options.apply(snapshots, &Zoned::now()).map_err(from_rustic)?;
-    let unwanted = judged.into_iter().filter(|judged| !judged.keep);
-    Ok(unwanted.map(|judged| judged.snapshot).collect())
+    snapshots.sort_by_key(|it| Reverse(it.time.timestamp()));
+    let periods = |time: &Zoned| {
+        let local_s = time.timestamp().as_second() + i64::from(time.offset().seconds());
+        CalendarPeriods::new(local_s, time.year(), time.month())
+    };
+    let stays = keep.keeps(&Vec::from_iter(snapshots.iter().map(|it| periods(&it.time))));
+    let expired = snapshots.into_iter().zip(stays).filter(|(_, stays)| !stays);
+    expired.map(|(snapshot, _)| snapshot).collect()
 }
 
 #[cfg(test)]
@@ -226,9 +223,25 @@ mod tests {
             future,
         ]
         .map(backup);
-        let expired = expired_backups_of(all.to_vec(), &[id(1), id(2)], "daily", Retention::default()).unwrap();
+        let expired = expired_backups_of(all.to_vec(), &[id(1), id(2)], "daily", Retention::default());
         let seconds: Vec<i64> = expired.iter().map(|it| it.time.timestamp().as_second()).collect();
         assert_eq!(seconds, [3]);
+    }
+
+    #[test]
+    fn the_week_of_new_year_counts_once() {
+        let days = ["2026-01-02", "2025-12-30", "2025-12-28", "2025-12-21", "2025-12-14"];
+        let backup = |day: &str| SnapshotFile {
+            time: format!("{day}T02:00[UTC]").parse().unwrap(),
+            ..SnapshotFile::default()
+        };
+        let keep = Retention {
+            weekly: 3,
+            ..Retention::default()
+        };
+        let expired = apply_retention(days.map(backup).to_vec(), keep);
+        let expired = Vec::from_iter(expired.iter().map(|it| it.time.date().to_string()));
+        assert_eq!(expired, ["2025-12-30", "2025-12-14"]);
     }
 
     #[test]
