@@ -159,7 +159,8 @@ async fn verdicts(ports: &[ClientPortFixture; 2], route: &Route, tokens: &[Strin
     });
     let json: &[u8] = match route.rule.body {
         "" | "*" | "data" => b"",
-        "oidc" => br#"{"issuer": "-"}"#,
+        // One has no name, and the other has it in its path.
+        "oidc" | "plan" => b"{}",
         _ => br#"{"name": "-"}"#,
     };
     let line = format!("{} {path}", route.rule.verb);
