@@ -15,7 +15,7 @@ use plasmavmc_types::{Inventory, RepositoryFault};
 use rustic_core::jiff::tz::TimeZone;
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::{BlobType, Metadata, Node, NodeType, SnapshotFile};
-use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
+use rustic_core::{BackupOptions, Id, ReadSource, ReadSourceEntry, RusticResult};
 
 use crate::error::from_rustic;
 use crate::index::{self, Pack, PackState};
@@ -23,7 +23,7 @@ use crate::pack::PieceKey;
 use crate::read::{BackupTree, DISK_SIZES_FILE, DISKS_DIR, METADATA_DIR, block_start, parse_backup};
 use crate::reader::Reader;
 use crate::repository::OpenRepository;
-use crate::storage::{FileKind, Listing};
+use crate::storage::{FileKind, Listing, content_id};
 use crate::upload::Uploads;
 use crate::{owners, receipts};
 
@@ -31,9 +31,17 @@ const README: &str = include_str!("README.txt");
 
 type SourceEntry = RusticResult<ReadSourceEntry<Cursor<Vec<u8>>>>;
 
-/// The size and mtime of each block of a disk in the parent, by offset. rustic treats a file as unchanged if both
-/// match.
-type ParentBlocks = BTreeMap<u64, (u64, Option<Timestamp>)>;
+/// A block of a disk in a backup. rustic treats it as unchanged if its size and its mtime match those in the parent.
+#[derive(Debug, Clone, Copy)]
+struct StoredBlock {
+    size: u64,
+    mtime: Option<Timestamp>,
+    /// The hash of the list of its chunks.
+    chunks: Id,
+}
+
+/// The blocks of a disk, by offset.
+type StoredBlocks = BTreeMap<u64, StoredBlock>;
 
 type DiskSizes = BTreeMap<String, u64>;
 
@@ -55,7 +63,7 @@ impl ReadSource for ChannelSource {
 /// What a backup consists of.
 #[derive(Default)]
 struct Contents {
-    blocks: BTreeMap<String, ParentBlocks>,
+    blocks: BTreeMap<String, StoredBlocks>,
     trees: Vec<PieceKey>,
     /// The packs that it needs and that pruning has marked, by their positions in the index.
     marked_packs: BTreeSet<u32>,
@@ -91,7 +99,12 @@ fn find_contents(reader: &Reader<'_>, snapshot: &SnapshotFile) -> Result<Content
             match (&path[..], node.subtree) {
                 ([_, disk, _], _) => {
                     let blocks = contents.blocks.entry(disk.clone()).or_default();
-                    blocks.insert(block_start(&node)?, (node.meta.size, node.meta.mtime));
+                    let block = StoredBlock {
+                        size: node.meta.size,
+                        mtime: node.meta.mtime,
+                        chunks: content_id(&serde_json::to_vec(&node.content)?),
+                    };
+                    blocks.insert(block_start(&node)?, block);
                 }
                 (_, Some(subtree)) => directories.push(([&path[..], &[node.name]].concat(), *subtree)),
                 (_, None) => {}
@@ -99,6 +112,27 @@ fn find_contents(reader: &Reader<'_>, snapshot: &SnapshotFile) -> Result<Content
         }
     }
     Ok(contents)
+}
+
+/// rustic reads the directories of the parent again, and does not verify them. A server that answers with those of another
+/// disk would get that disk's data into the blocks that have not changed.
+fn check_unchanged_blocks(
+    parent: &BTreeMap<String, StoredBlocks>,
+    new: &BTreeMap<String, StoredBlocks>,
+) -> Result<(), BackupError> {
+    for (disk, blocks) in new {
+        for (start, block) in blocks {
+            if let Some(old) = parent.get(disk).and_then(|blocks| blocks.get(start))
+                && (old.size, old.mtime) == (block.size, block.mtime)
+                && old.chunks != block.chunks
+            {
+                return Err(BackupError::Damaged(format!(
+                    "the target has sent two different lists of the blocks of disk {disk}. Treat it as an attack"
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Makes the marked packs of a backup live again. Returns whether there were any.
@@ -116,7 +150,7 @@ fn revive_packs(reader: &Reader<'_>, contents: &Contents) -> Result<bool, Backup
 #[derive(Default)]
 struct Parent {
     sizes: DiskSizes,
-    blocks: BTreeMap<String, ParentBlocks>,
+    blocks: BTreeMap<String, StoredBlocks>,
 }
 
 /// `None`: it is not safe to build on it.
@@ -272,7 +306,8 @@ pub fn write_backup<R: Read + Send + 'static>(
         fed: (0, 0),
         uploads: Arc::clone(&repository.backend.watchdog.uploads),
     };
-    let feeding = std::thread::Builder::new().spawn(move || feeder.feed(input, &new.sizes, parent.blocks))?;
+    let parent_blocks = parent.blocks.clone();
+    let feeding = std::thread::Builder::new().spawn(move || feeder.feed(input, &new.sizes, parent_blocks))?;
     let source = ChannelSource(Mutex::new(Some(taken)));
     let snapshot = archiver
         .archive(&options, &source, snapshot, &["/".into()])
@@ -291,7 +326,9 @@ pub fn write_backup<R: Read + Send + 'static>(
     })?;
     // With the index as it is stored now. Pruning may have marked packs that this backup has come to use.
     let reader = Reader::new(repository)?;
-    revive_packs(&reader, &find_contents(&reader, &snapshot)?)?;
+    let contents = find_contents(&reader, &snapshot)?;
+    check_unchanged_blocks(&parent.blocks, &contents.blocks)?;
+    revive_packs(&reader, &contents)?;
     // The upload may have taken days.
     owners::check_owner(&owners::list(repository)?.0, &new.ids, new.author.cluster)?;
     commit_snapshot(repository)?;
@@ -321,7 +358,7 @@ impl SnapshotFeeder {
         mut self,
         mut input: impl io::BufRead,
         sizes: &BTreeMap<String, u64>,
-        mut parent: BTreeMap<String, ParentBlocks>,
+        mut parent: BTreeMap<String, StoredBlocks>,
     ) -> Result<(u64, u64), BackupError> {
         let mut files = BTreeMap::from([
             ("README".to_owned(), README.as_bytes().to_vec()),
@@ -355,14 +392,14 @@ impl SnapshotFeeder {
                 };
                 let later = before.split_off(&start);
                 let unchanged = std::mem::replace(&mut before, later);
-                for (start, (size, time)) in unchanged.into_iter().filter(|_| is_incremental) {
-                    self.add_file(block_path(disk, start), size, time, None)?;
+                for (start, block) in unchanged.into_iter().filter(|_| is_incremental) {
+                    self.add_file(block_path(disk, start), block.size, block.mtime, None)?;
                 }
                 if start == u64::MAX {
                     break;
                 }
                 // Whatever the clock says, a block that is sent must not look unchanged.
-                let is_same_time = before.remove(&start).is_some_and(|(_, time)| time == Some(self.time));
+                let is_same_time = before.remove(&start).is_some_and(|old| old.mtime == Some(self.time));
                 let time = self.time + SignedDuration::from_secs(is_same_time.into());
                 let data = std::mem::take(&mut next.1);
                 if !data.is_empty() {
@@ -401,4 +438,25 @@ impl SnapshotFeeder {
 /// A directory for each GiB, so that the lists of those that have not changed are shared, too.
 fn block_path(disk: &str, start: u64) -> String {
     format!("/{DISKS_DIR}/{disk}/{}", crate::read::block_names(start).join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_gets_other_chunks_only_with_another_mtime() {
+        let disk = |second, chunks: &[u8]| {
+            let block = StoredBlock {
+                size: 1,
+                mtime: Timestamp::from_second(second).ok(),
+                chunks: content_id(chunks),
+            };
+            BTreeMap::from([("root".to_owned(), BTreeMap::from([(0, block)]))])
+        };
+        let parent = disk(1, b"own");
+        check_unchanged_blocks(&parent, &parent).unwrap();
+        check_unchanged_blocks(&parent, &disk(2, b"new")).unwrap();
+        check_unchanged_blocks(&parent, &disk(1, b"of another disk")).unwrap_err();
+    }
 }
