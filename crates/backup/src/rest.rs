@@ -111,9 +111,18 @@ impl RestBackend {
             let config = self.read(kind, &Id::default(), None)?;
             return Ok(Listing::from_iter(config.map(|it| (Id::default(), it.len() as u64))));
         }
-        // Object stores have no empty directories. If one should have had files, the receipts show that.
-        let Some(listed) = self.request(&Method::GET, &format!("{}/", kind.directory()), None, &[])? else {
-            return Ok(Listing::new());
+        let path = format!("{}/", kind.directory());
+        let listed = match self.request(&Method::GET, &path, None, &[])? {
+            Some(listed) => listed,
+            // There is no repository yet.
+            None if kind == FileKind::Key => return Ok(Listing::new()),
+            // Older versions of rclone answer so if a listing has failed. All list a missing directory as empty.
+            None => {
+                return Err(BackupError::Target(format!(
+                    "cannot list {}{path}: not found",
+                    self.url
+                )));
+            }
         };
         let listed: Option<Vec<ListedFile>> = serde_json::from_slice(&listed)
             .map_err(|error| BackupError::Target(format!("{} is not a restic REST server: {error}", self.url)))?;
