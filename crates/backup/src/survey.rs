@@ -38,20 +38,25 @@ pub struct Survey<'a> {
 impl<'a> Survey<'a> {
     /// What it finds is in the faults of the repository.
     pub fn take(repository: &'a OpenRepository) -> Result<Self, BackupError> {
+        Self::of_snapshots(repository, &repository.backend.list(FileKind::Snapshot)?)
+    }
+
+    /// `listed` is the first listing of the snapshots. It may be too short.
+    pub fn of_snapshots(repository: &'a OpenRepository, listed: &Listing) -> Result<Self, BackupError> {
         // A backup writes packs, index files, its snapshot and its receipt, and then removes its lock. So whatever
         // one of these lists names is in the next one, and a backup that the first one lacks is seen by one of the last two.
-        let listed = repository.backend.list(FileKind::Snapshot)?;
-        let snapshots = repository.read_snapshots(&listed)?;
+        let mut snapshots = repository.read_snapshots(listed)?;
         let reader = Reader::new(repository)?;
         let pack_files = repository.backend.list(FileKind::Pack)?;
         let holders = lock::other_holders(repository)?;
-        let finished_since = newer_snapshots_since(repository, &listed, &reader.index.receipts)?;
+        let unlisted = find_unlisted(repository, listed, &reader.index.receipts)?;
+        snapshots.valid.extend(unlisted.with_receipt);
         let mut survey = Self {
             reader,
             snapshots: snapshots.valid,
             pack_files,
             needed: HashSet::new(),
-            busy_since: holders.since.into_iter().chain(finished_since).min(),
+            busy_since: holders.since.into_iter().chain(unlisted.since).min(),
             bad_copies: HashSet::new(),
         };
         snapshots.unreadable.into_iter().for_each(|it| repository.report(it));
@@ -242,21 +247,28 @@ pub fn check(repository: &OpenRepository, reads_pack: impl Fn(&Id) -> bool) -> R
     repository.fail_on(|fault| !matches!(fault, RepositoryFault::Junk(_)))
 }
 
-/// Reports missing snapshots. Returns the time, in seconds, of the oldest one that is there now and that `listed` lacks.
-fn newer_snapshots_since(
-    repository: &OpenRepository,
-    listed: &Listing,
-    receipts: &Listing,
-) -> Result<Option<i64>, BackupError> {
+/// The snapshots that are there now, and that the first listing lacks.
+struct Unlisted {
+    /// These were complete when the index was listed. They may be old, if the first listing was short.
+    with_receipt: Vec<SnapshotFile>,
+    /// The time of the oldest one, in seconds.
+    since: Option<i64>,
+}
+
+/// Also reports missing snapshots.
+fn find_unlisted(repository: &OpenRepository, listed: &Listing, receipts: &Listing) -> Result<Unlisted, BackupError> {
     let seen_once = receipts::report_missing(repository, listed, receipts)?;
     let mut newer = repository.backend.list(FileKind::Snapshot)?;
     newer.retain(|id, _| !listed.contains_key(id));
     let found = repository.read_snapshots(&newer)?;
+    let mut since = found.valid.iter().map(|it| it.time.timestamp().as_second()).min();
     // Nothing is known about these, so they may rely on anything.
     if found.valid.len() < newer.len() || seen_once.iter().any(|id| !newer.contains_key(id)) {
-        return Ok(Some(i64::MIN));
+        since = Some(i64::MIN);
     }
-    Ok(found.valid.iter().map(|it| it.time.timestamp().as_second()).min())
+    let mut with_receipt = found.valid;
+    with_receipt.retain(|snapshot| seen_once.contains(&*snapshot.id));
+    Ok(Unlisted { with_receipt, since })
 }
 
 /// `None`: it has no valid one.

@@ -17,8 +17,8 @@ use crate::lock::{LockPurpose, with_shared_lock};
 use crate::reader::Reader;
 use crate::receipts::RECEIPT_BYTES;
 use crate::repository::OpenRepository;
-use crate::storage::{FileKind, content_id};
-use crate::survey;
+use crate::storage::{FileKind, Listing, content_id};
+use crate::survey::{self, Survey};
 use lab::{Disk, Lab, frames, random_chunks, write_backup};
 
 const DIRECTORIES: [FileKind; 5] = [
@@ -150,6 +150,14 @@ fn a_directory_that_looks_empty_for_two_days_costs_no_backup() {
         hide(&history, &Vec::from_iter(history.files(kind).into_keys()), "is missing");
         hide(&history, &[kind.directory().to_owned()], "cannot list");
     }
+}
+
+#[test]
+fn a_listing_that_is_short_only_once_hides_no_piece_that_is_needed() {
+    let lab = Lab::with_history();
+    let opened = lab.open().unwrap();
+    let after_short_listing = Survey::of_snapshots(&opened, &Listing::new()).unwrap();
+    assert_eq!(after_short_listing.needed, Survey::take(&opened).unwrap().needed);
 }
 
 #[test]
