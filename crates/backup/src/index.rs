@@ -96,7 +96,9 @@ impl Index {
 
     /// `None`: a file has been replaced by one that the list may lack.
     fn load_once(repository: &OpenRepository) -> Result<Option<Self>, BackupError> {
-        let listed = repository.backend.list(FileKind::Index)?;
+        // A listing that overlaps the replacement of a file can lack both the old and the new one.
+        let mut listed = repository.backend.list(FileKind::Index)?;
+        listed.extend(repository.backend.list(FileKind::Index)?);
         let (receipts, files): (Vec<_>, Vec<_>) = listed.into_iter().partition(|(_, size)| *size == RECEIPT_BYTES);
         let mut index = Self {
             receipts: Listing::from_iter(receipts),

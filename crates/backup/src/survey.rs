@@ -92,10 +92,15 @@ impl<'a> Survey<'a> {
         let headers = try_map(&files, ROUND_TRIP_THREADS, |(id, size)| {
             read_header(repository, id, *size)
         })?;
+        // Pruning takes packs out of the index before it deletes them.
+        let mut still_there = Listing::new();
+        if headers.iter().any(Option::is_none) {
+            still_there = repository.backend.list(FileKind::Pack)?;
+        }
         let mut packs = Vec::new();
         for ((id, _), header) in files.into_iter().zip(headers) {
             // A pack that is being uploaded has no header yet.
-            if header.is_none() && self.busy_since.is_none() {
+            if header.is_none() && self.busy_since.is_none() && still_there.contains_key(&id) {
                 self.report(RepositoryFault::Junk(FileKind::Pack.path(&id)));
             }
             packs.push((id, header.unwrap_or_default()));
