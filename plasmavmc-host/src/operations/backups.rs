@@ -227,6 +227,8 @@ async fn expire_backups(
     let expiry = operation.with_view(|view| {
         // The next backup catches up.
         let plan = plan.filter(|_| !backups::live_restore::postpones_expiry(view, target));
+        // New backups may build on the damaged data, so the old ones may be the only good ones.
+        let plan = plan.filter(|_| !backups::faults::is_damaged(view, target));
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view.backup_plans.get(&plan)?.value.keep;
         let cluster = view.settings().id;
