@@ -79,6 +79,17 @@ fn updated_settings(stored: Option<OidcConfig>, update: &Update<api::Oidc>) -> O
     if !is_same_client && !update.names("client_secret") {
         next.client_secret.clear();
     }
+    // The highest role of a group counts, so a group that gets a role has to leave the one that it had.
+    let given = &update.given;
+    let moved = [&given.admin_groups, &given.operator_groups, &given.viewer_groups];
+    for (field, groups) in [
+        ("admin_groups", &mut next.admin_groups),
+        ("operator_groups", &mut next.operator_groups),
+    ] {
+        if !update.names(field) {
+            groups.retain(|group| moved.iter().all(|named| !named.contains(group)));
+        }
+    }
     let turns_off = update.names("issuer") && next.issuer.is_empty();
     (!turns_off).then_some(next)
 }
@@ -382,6 +393,8 @@ mod tests {
         let more = after(|it| it.viewer_groups = vec!["staff".to_owned()], &[]).unwrap();
         assert_eq!(more.client_secret, "rosebud");
         assert_eq!([more.admin_groups, more.viewer_groups], [["ops"], ["staff"]]);
+        let demoted = after(|it| it.viewer_groups = vec!["ops".to_owned()], &[]).unwrap();
+        assert!(demoted.admin_groups.is_empty());
         let moved = after(|it| it.issuer = "https://other.lan".to_owned(), &[]).unwrap();
         assert_eq!([moved.client_id, moved.client_secret], ["vms", ""]);
         assert_eq!(after(|_| (), &["issuer".to_owned()]), None);
