@@ -26,7 +26,9 @@ options:
     choices: [present, absent, reverted]
     default: present
   discard_undo:
-    description: For V(reverted). Deletes the snapshot C(undo) of an earlier revert or restore. Otherwise the task fails if there is one.
+    description:
+      - For V(reverted). Deletes the snapshot C(undo) of an earlier revert or restore. Otherwise a revert to another snapshot fails if there is one.
+      - When you revert to C(undo) after a restore, it gives up the snapshots that were taken since. Otherwise the task fails if there are any.
     type: bool
     default: false
 """
