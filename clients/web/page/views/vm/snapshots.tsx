@@ -152,8 +152,10 @@ function acceptDamage({ id, name }: Vm) {
 async function revert(vm: Vm, snapshot: Snapshot) {
   const hasUndo = (await api.snapshots.listSnapshots({ id: vm.id })).snapshots.some(({ name }) => name === 'undo');
   const discardsUndo = hasUndo && snapshot.name !== 'undo';
+  // Undoing a restore gives up later snapshots, and asks about that.
+  const kept = snapshot.name === 'undo' ? '' : ' Later snapshots are kept.';
   const consequence =
-    `The disks return to snapshot ${snapshot.name} of ${time(snapshot.createdAtMs)}. Later snapshots are kept. A running VM is powered off and restarted.\n` +
+    `The disks return to snapshot ${snapshot.name} of ${time(snapshot.createdAtMs)}.${kept} A running VM is powered off and restarted.\n` +
     'You can undo this for 24 hours, or until the next revert: revert to the snapshot “undo”.' +
     (discardsUndo ? ' The “undo” of the previous revert is deleted now.' : '');
   const send = (discardUndo: boolean) =>
