@@ -174,8 +174,9 @@ mod slow {
     #[test]
     fn a_record_that_cannot_be_read_costs_no_snapshot() {
         with(NamespaceCluster::build(3), async |cluster| {
-            let prepare = r#"create() { plasmavmc vm create $1 --host h1 --memory 64M --vcpus 1 --agent none --replicas $2 --disk pool=default,size=8M; }
-                create db 2 >&2; create other 1 >&2; soon says 'in sync' plasmavmc vm get db; plasmavmc vm stop db --force >&2
+            let prepare = r#"create() { plasmavmc vm create "$@" --memory 64M --vcpus 1 --agent none --disk pool=default,size=8M >&2; }
+                for host in h1 h2 h3; do create on-$host --host $host --replicas 1; done
+                create db --replicas 2; soon says 'in sync' plasmavmc vm get db; plasmavmc vm stop db --force >&2
                 for name in one two; do plasmavmc vm snapshot create db $name; done >&2; plasmavmc vm snapshot revert db one >&2
                 plasmavmc vm get db | sed -n 's/^id *//p'"#;
             let key = format!("/vms/{}/restore-points", run_script(cluster, 0, prepare).await?.trim());
@@ -183,7 +184,8 @@ mod slow {
             let mut stored = serde_json::Value::Null;
             client.edit_stored(&key, |value| stored = value.take()).await?;
             // The end of each operation sweeps the pool.
-            let meanwhile = "for name in one two three; do plasmavmc vm snapshot create other $name; done";
+            let meanwhile = "for name in one two three; do for host in h1 h2 h3; do
+                plasmavmc vm snapshot create on-$host $name; done; done";
             run_script(cluster, 0, meanwhile).await?;
             client.edit_stored(&key, |value| *value = stored).await?;
             let check = "soon plasmavmc vm snapshot revert db undo; plasmavmc vm snapshot revert db two --discard-undo";
