@@ -159,8 +159,9 @@ async fn verdicts(ports: &[ClientPortFixture; 2], route: &Route, tokens: &[Strin
     });
     let json: &[u8] = match route.rule.body {
         "" | "*" | "data" => b"",
-        // One has no name, and the other has it in its path.
-        "oidc" | "plan" => b"{}",
+        "oidc" => br#"{"issuer": "-"}"#,
+        // Its name is in the path.
+        "plan" => br#"{"target": "-"}"#,
         _ => br#"{"name": "-"}"#,
     };
     let line = format!("{} {path}", route.rule.verb);
