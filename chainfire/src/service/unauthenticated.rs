@@ -254,7 +254,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_delays_nobody_from_another_address_and_is_closed() {
-        let (mut strangers, began) = (AuthQueue::new(HostAddresses::default()), Instant::now());
+        let mut strangers = AuthQueue::new(HostAddresses::default());
+        let began = Instant::now();
         let user = IpAddr::from([10, 0, 0, 100]);
         let mut attackers = (0..4).cycle().map(|last| IpAddr::from([10, 0, 0, last]));
         let tickets = std::iter::from_fn(|| strangers.enqueue(attackers.next()?, usize::MAX));
@@ -266,7 +267,8 @@ mod tests {
             tokio::task::yield_now().await;
         }
 
-        let (ticket, own) = (strangers.enqueue(user, usize::MAX).unwrap(), connection());
+        let ticket = strangers.enqueue(user, usize::MAX).unwrap();
+        let own = connection();
         let session = async || {
             assert_eq!(began.elapsed(), Duration::ZERO);
             own.authenticated.set();

@@ -50,9 +50,10 @@ fn read_pem(path: &Path) -> Result<String, Failure> {
 }
 
 fn acme_request(args: AcmeArgs) -> SetCertificateRequest {
-    let challenge = match args.dns {
-        true => Some(Challenge::Dns01),
-        false => args.http_port.map(|_| Challenge::Http01),
+    let challenge = if args.dns {
+        Some(Challenge::Dns01)
+    } else {
+        args.http_port.map(|_| Challenge::Http01)
     };
     let mut named = UpdateMask::default();
     let acme = AcmeSettings {

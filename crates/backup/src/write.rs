@@ -392,8 +392,10 @@ impl SnapshotFeeder {
                 };
                 let later = before.split_off(&start);
                 let unchanged = std::mem::replace(&mut before, later);
-                for (start, block) in unchanged.into_iter().filter(|_| is_incremental) {
-                    self.add_file(block_path(disk, start), block.size, block.mtime, None)?;
+                if is_incremental {
+                    for (start, block) in unchanged {
+                        self.add_file(block_path(disk, start), block.size, block.mtime, None)?;
+                    }
                 }
                 if start == u64::MAX {
                     break;

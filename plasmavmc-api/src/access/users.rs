@@ -127,9 +127,10 @@ fn updated_user(stored: &User, request: &api::UpdateUserRequest) -> Result<User,
         0 => stored.role,
         role => role_from_api(role)?,
     };
-    let mut only = match request.remove_limits {
-        true => None,
-        false => stored.only.as_ref().map(limits_to_api),
+    let mut only = if request.remove_limits {
+        None
+    } else {
+        stored.only.as_ref().map(limits_to_api)
     };
     let update = Update::new(request.only.clone().unwrap_or_default(), paths!(request))?;
     if !update.is_empty() {

@@ -91,9 +91,10 @@ pub(crate) fn decide(
     if !request.expire_backups {
         check_keeps_backups(view, &name, &plan, listing)?;
     }
-    let warning = match backups::matches_any_vm(view, &plan) {
-        true => String::new(),
-        false => format!("backup plan {name} matches no VM with a disk, so it backs up nothing for now"),
+    let warning = if backups::matches_any_vm(view, &plan) {
+        String::new()
+    } else {
+        format!("backup plan {name} matches no VM with a disk, so it backs up nothing for now")
     };
     let response = SetBackupPlanResponse {
         plan: Some(plan_to_api(view, &name, &plan)),

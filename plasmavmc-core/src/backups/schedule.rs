@@ -141,9 +141,10 @@ pub(super) fn hold_reason(view: &ClusterView, vm: VmId, target: &ShortName, now_
         && view.operations.values().any(|operation| is_recent(&operation.value))
     {
         let host = view.host_name(host);
-        let obstacle = match has_slow_backup(view, vm) {
-            true => ", which it cannot do until the running backup of the VM has ended",
-            false => "",
+        let obstacle = if has_slow_backup(view, vm) {
+            ", which it cannot do until the running backup of the VM has ended"
+        } else {
+            ""
         };
         return Some(format!(
             "it waits until host {host} has merged the disk layers of earlier backups{obstacle}"

@@ -438,9 +438,10 @@ impl<'a> VmDisks<'a> {
                     .get(&points.replaced.as_ref()?.operation)
                     .copied(),
             });
-            let shares_layers = match is_undo {
-                true => points.replaced.as_ref().is_some_and(|undone| undone.shares_layers),
-                false => reverted_to.is_some(),
+            let shares_layers = if is_undo {
+                points.replaced.as_ref().is_some_and(|undone| undone.shares_layers)
+            } else {
+                reverted_to.is_some()
             };
             points.replaced = Some(ReplacedDisks {
                 operation,

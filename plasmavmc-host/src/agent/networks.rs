@@ -494,14 +494,16 @@ fn desired_state(
         .filter_map(|host| view.port_report(*host)?.replica_probe);
     DesiredNetworks {
         storage_addresses: storage.map(|address| address.ip()).collect(),
-        host_addresses: match guests.is_empty() {
-            true => BTreeSet::new(),
-            false => host_addresses(view, hosts),
+        host_addresses: if guests.is_empty() {
+            BTreeSet::new()
+        } else {
+            host_addresses(view, hosts)
         },
         direct_card: direct_card.cloned(),
-        public_keys: match is_encrypted {
-            true => public_keys(view, hosts),
-            false => BTreeMap::new(),
+        public_keys: if is_encrypted {
+            public_keys(view, hosts)
+        } else {
+            BTreeMap::new()
         },
         lacks_wireguard: false,
         local_address: hosts.get(&me).copied(),

@@ -61,9 +61,10 @@ fn set_request(args: PlanArgs) -> SetBackupPlanRequest {
     }
     let target = Some(args.target.target).filter(|target| !target.is_empty());
     let every_s = named.value_or("every_s", args.every.map(|every| every.as_secs()), 24 * HOUR_S);
-    let test_every_s = match args.no_test {
-        true => Some(0),
-        false => args.test_every.map(|every| every.as_secs()),
+    let test_every_s = if args.no_test {
+        Some(0)
+    } else {
+        args.test_every.map(|every| every.as_secs())
     };
     let local_zone = TimeZone::system().iana_name().unwrap_or_default().to_owned();
     let keep = Retention {

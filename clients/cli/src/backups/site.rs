@@ -189,13 +189,15 @@ pub async fn reclaim(context: &Context, args: ReclaimArgs) -> Result<(), Failure
 }
 
 pub async fn watch(context: &Context, args: WatchTargetArgs) -> Result<(), Failure> {
-    let max_age_s = match args.off {
-        true => Some(0),
-        false => args.max_age.map(|age| age.as_secs().max(1)),
+    let max_age_s = if args.off {
+        Some(0)
+    } else {
+        args.max_age.map(|age| age.as_secs().max(1))
     };
-    let rehearse_every_s = match args.no_rehearsals {
-        true => Some(0),
-        false => args.rehearse_every.map(|every| every.as_secs()),
+    let rehearse_every_s = if args.no_rehearsals {
+        Some(0)
+    } else {
+        args.rehearse_every.map(|every| every.as_secs())
     };
     let mut named = UpdateMask::default();
     let watch = BackupWatch {

@@ -235,10 +235,11 @@ impl DiskManager {
                 }
             }
             let trigger = self.with_view(|view| self.trigger(view, vm, &PoolSpaces::new()));
-            let role = match self.context.cache.is_unreadable(&Key::Snapshots(vm)) {
+            let role = if self.context.cache.is_unreadable(&Key::Snapshots(vm)) {
                 // No snapshot would seem to need its layers.
-                true => None,
-                false => trigger.and_then(|it| it.role),
+                None
+            } else {
+                trigger.and_then(|it| it.role)
             };
             let Some(role) = role else {
                 self.release_readers(vm, &mut owner, &mut waiters);
