@@ -15,6 +15,7 @@ use rustic_core::repofile::{BlobType, MasterKey};
 use serde_json::json;
 use tempfile::TempDir;
 
+use super::server::{self, Answer};
 use crate::cipher::Cipher;
 use crate::index::{Pack, PackState};
 use crate::lock::{LockPurpose, with_shared_lock};
@@ -32,6 +33,8 @@ pub type Disk = BTreeMap<u64, Vec<u8>>;
 
 pub struct Lab {
     directory: TempDir,
+    /// The address of a server through which it is opened.
+    server: Option<String>,
     /// What each backup has to give back.
     pub backups: BTreeMap<String, Disk>,
 }
@@ -93,6 +96,7 @@ impl Lab {
     pub fn empty() -> Self {
         let lab = Self {
             directory: tempfile::tempdir().unwrap(),
+            server: None,
             backups: BTreeMap::new(),
         };
         let storage = Directory { root: lab.root() };
@@ -146,11 +150,17 @@ impl Lab {
     pub fn copy(&self) -> Self {
         let copy = Self {
             directory: tempfile::tempdir().unwrap(),
+            server: None,
             backups: self.backups.clone(),
         };
         let status = Command::new("cp").arg("-a").args([self.root(), copy.root()]).status();
         assert!(status.unwrap().success());
         copy
+    }
+
+    /// From now on it is opened through a server, which has `change` applied to each answer.
+    pub fn serve(&mut self, change: impl Fn(&mut Answer) + Send + 'static) {
+        self.server = Some(server::start(Directory { root: self.root() }, change));
     }
 
     pub fn root(&self) -> PathBuf {
@@ -164,7 +174,7 @@ impl Lab {
 
     pub fn open(&self) -> Result<OpenRepository, BackupError> {
         let repository = Repository {
-            url: self.root().to_str().unwrap().to_owned(),
+            url: self.server.clone().unwrap_or_else(|| self.root().display().to_string()),
             key: PASSWORD.to_owned(),
             credentials: BTreeMap::new(),
         };

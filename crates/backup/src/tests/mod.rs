@@ -1,16 +1,20 @@
 //! Whatever a target or an intruder does to a repository, no backup is lost or changed, and the fault is named.
 
 mod lab;
+mod server;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Cursor;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use plasmavmc_backup_protocol::{BLOCK_BYTES, CHUNK_BYTES};
+use plasmavmc_backup_protocol::{BLOCK_BYTES, BackupError, CHUNK_BYTES};
 use plasmavmc_types::RepositoryFault;
 use rustic_core::Id;
 use rustic_core::jiff::Timestamp;
+use rustic_core::repofile::BlobType;
 
 use crate::index::{Index, Pack, PackState};
 use crate::lock::{LockPurpose, with_shared_lock};
@@ -20,6 +24,7 @@ use crate::repository::OpenRepository;
 use crate::storage::{FileKind, Listing, content_id};
 use crate::survey::{self, Survey};
 use lab::{Disk, Lab, frames, random_chunks, write_backup};
+use server::Answer;
 
 const DIRECTORIES: [FileKind; 5] = [
     FileKind::Key,
@@ -109,6 +114,54 @@ fn a_listing_that_fails_costs_no_backup() {
             fs::rename(lab.aside("real"), &path).unwrap();
         });
     }
+}
+
+#[test]
+fn a_listing_that_a_server_does_not_find_is_not_an_empty_one() {
+    let history = Lab::with_history();
+    for failing in [FileKind::Lock, FileKind::Snapshot, FileKind::Index, FileKind::Pack] {
+        let mut lab = history.copy();
+        let is_mended = Arc::new(AtomicBool::new(false));
+        let mend = Arc::clone(&is_mended);
+        lab.serve(move |answer| {
+            if let Answer::Listing(kind, listing) = answer
+                && *kind == failing
+                && !is_mended.load(Ordering::SeqCst)
+            {
+                *listing = None;
+            }
+        });
+        let words = format!("/{}/: not found", failing.directory());
+        live_through(&lab, &words, || mend.store(true, Ordering::SeqCst));
+    }
+}
+
+/// Checks a repository whose listing of one kind is changed once, at the request with this number.
+fn check_with_one_odd_listing(odd: FileKind, number: usize, change: fn(&mut Listing)) -> (Option<()>, String) {
+    let mut lab = Lab::with_history();
+    let count = AtomicUsize::new(0);
+    lab.serve(move |answer| {
+        if let Answer::Listing(kind, Some(listing)) = answer
+            && *kind == odd
+            && count.fetch_add(1, Ordering::SeqCst) == number
+        {
+            change(listing);
+        }
+    });
+    lab.request(|opened| survey::check(opened, |_| true))
+}
+
+#[test]
+fn a_listing_that_overlaps_a_pruning_raises_no_false_alarm() {
+    let clean = (Some(()), String::new());
+    // It may lack both the index files that are replaced, and the new ones.
+    for number in [0, 1] {
+        let lacks_index = |listing: &mut Listing| listing.retain(|_, size| *size == RECEIPT_BYTES);
+        assert_eq!(check_with_one_odd_listing(FileKind::Index, number, lacks_index), clean);
+    }
+    // It may have a pack that has left the index, and is deleted before it is read.
+    let has_deleted_pack = |listing: &mut Listing| listing.extend([(Id::default(), 1000)]);
+    assert_eq!(check_with_one_odd_listing(FileKind::Pack, 0, has_deleted_pack), clean);
 }
 
 fn hide(history: &Lab, files: &[String], words: &str) {
@@ -273,6 +326,51 @@ fn pieces_that_a_server_has_exchanged_are_never_restored() {
     assert!(checked.is_none() && told.contains(TAMPERED), "{told}");
     exchange();
     lab.assert_whole();
+}
+
+#[test]
+fn a_backup_fails_if_the_server_exchanges_the_list_of_its_unchanged_blocks() {
+    let mut lab = Lab::empty();
+    let parent = lab.back_up(1, None, [(0, random_chunks(1))].into());
+    let other = lab.back_up(2, None, [(0, random_chunks(1))].into());
+    let [own, foreign] = [&parent, &other].map(|id| lab.pieces_of(id)[1].1.to_hex().to_string());
+    let opened = lab.open().unwrap();
+    let reader = Reader::new(&opened).unwrap();
+    let pieces = reader.index.packs.iter().flat_map(|pack| &pack.pieces);
+    let trees = pieces.filter(|piece| piece.kind == BlobType::Tree);
+    let (key, list) = trees
+        .map(|piece| {
+            (
+                piece.key(),
+                String::from_utf8(reader.read(piece.key()).unwrap()).unwrap(),
+            )
+        })
+        .find(|(_, list)| list.contains(&own))
+        .unwrap();
+    let place = reader.index.places_of(key)[0];
+    let pack = reader.index.pack(place).id;
+    let offset = u64::from(reader.index.piece(place).offset);
+    let compressed = zstd::encode_all(list.replace(&own, &foreign).as_bytes(), 0).unwrap();
+    let forged = opened.cipher.encrypt(&compressed).unwrap();
+
+    // The first read is verified, so the server lies only at the second one.
+    let has_begun = Arc::new(AtomicBool::new(false));
+    let is_due = Arc::clone(&has_begun);
+    lab.serve(move |answer| {
+        if let Answer::Content(id, start, content) = answer
+            && (*id, *start) == (pack, Some(offset))
+            && is_due.swap(false, Ordering::SeqCst)
+        {
+            *content = Some(forged.clone());
+        }
+    });
+    let connect = |has_parent| {
+        has_begun.store(true, Ordering::SeqCst);
+        Cursor::new(frames(&Disk::new(), has_parent))
+    };
+    let written = write_backup(&lab.open().unwrap(), 1, Some(&parent), connect);
+    assert!(matches!(written, Err(BackupError::Damaged(_))), "{written:?}");
+    assert_eq!(lab.files(FileKind::Snapshot).len(), 2);
 }
 
 /// Does `meanwhile` after the backup has read the index, and before it ends.
