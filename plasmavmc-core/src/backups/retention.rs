@@ -1,4 +1,4 @@
-//! What a shorter retention costs. The worker deletes by the same [`Retention::keeps`].
+//! When backups expire, and what a shorter retention costs. The worker deletes by the same [`Retention::keeps`].
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,7 +6,23 @@ use std::collections::BTreeMap;
 use plasmavmc_types::{Backup, BackupPlan, CalendarPeriods, Retention, ShortName, VmId};
 
 use super::restored::current_vm_id;
+use super::{faults, live_restore};
 use crate::view::ClusterView;
+
+/// The retention to apply after a backup of this plan. `None`: nothing is deleted now. The next backup catches up.
+pub fn due_after_backup(view: &ClusterView, target: &ShortName, plan: &ShortName) -> Option<Retention> {
+    if view.backup_targets.get(target)?.value.is_append_only {
+        return None;
+    }
+    if live_restore::postpones_expiry(view, target) {
+        return None;
+    }
+    // New backups may build on the damaged data, so the old ones may be the only good ones.
+    if faults::is_damaged(view, target) {
+        return None;
+    }
+    Some(view.backup_plans.get(plan)?.value.keep)
+}
 
 /// The retention that a plan has now, if the cluster would delete more under `next`.
 pub fn shortened(view: &ClusterView, name: &ShortName, next: &BackupPlan) -> Option<Retention> {
@@ -38,4 +54,34 @@ pub fn count_lost(
         both.filter(|(before, after)| *before && !*after).count()
     };
     by_vm.into_values().map(lost).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{RepositoryFault, RepositoryFaults, RepositoryTask};
+
+    use super::*;
+    use crate::backups::tests::{plan, planned};
+    use crate::snapshots::tests::name;
+
+    #[test]
+    fn no_backup_expires_while_its_target_is_damaged() {
+        let mut view = planned().view;
+        let target = name("nas");
+        let due = |view: &ClusterView| due_after_backup(view, &target, &name("nightly"));
+        let report = |view: &mut ClusterView, fault, revision| {
+            let write = faults::record(view, &target, &RepositoryFaults::from_iter([fault]));
+            assert!(write.unwrap().apply_to(view, revision));
+        };
+        report(&mut view, RepositoryFault::Junk("keys/ab".to_owned()), 900);
+        assert_eq!(due(&view), Some(plan().keep));
+
+        report(&mut view, RepositoryFault::Tampered("index/ab".to_owned()), 901);
+        assert_eq!(due(&view), None);
+
+        let full_check = RepositoryTask::Check { reads_data: true };
+        let clean = faults::record_survey(&view, &target, full_check, &RepositoryFaults::default());
+        assert!(clean.apply_to(&mut view, 902));
+        assert_eq!(due(&view), Some(plan().keep));
+    }
 }

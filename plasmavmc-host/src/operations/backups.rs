@@ -87,7 +87,9 @@ pub async fn write_backup(
             }))
         })
         .await?;
-    expire_backups(operation, vm, target, plan).await?;
+    if let Some(plan) = plan {
+        expire_backups(operation, vm, target, plan).await?;
+    }
     let faults = operation.with_view(|view| Some(view.backup_targets.get(target)?.value.faults.clone()));
     let text = summary(&backup, read_bytes, &sealed, &faults.unwrap_or_default());
     Ok(with_notes(&text, image_notes))
@@ -222,28 +224,16 @@ async fn expire_backups(
     operation: &DiskOperation,
     vm: VmId,
     target: &ShortName,
-    plan: Option<&ShortName>,
+    plan: &ShortName,
 ) -> Result<(), Rejection> {
     let expiry = operation.with_view(|view| {
-        // The next backup catches up.
-        let plan = plan.filter(|_| !backups::live_restore::postpones_expiry(view, target));
-        // New backups may build on the damaged data, so the old ones may be the only good ones.
-        let plan = plan.filter(|_| !backups::faults::is_damaged(view, target));
-        let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
-        let keep = view.backup_plans.get(&plan)?.value.keep;
-        let cluster = view.settings().id;
-        let ids = backups::restored::ids_in_backups(view, vm);
-        (!target.is_append_only).then(|| {
-            (
-                target.repository.clone(),
-                WorkerRequest::Expire {
-                    ids,
-                    plan,
-                    keep,
-                    cluster,
-                },
-            )
-        })
+        let request = WorkerRequest::Expire {
+            ids: backups::restored::ids_in_backups(view, vm),
+            plan: plan.clone(),
+            keep: backups::retention::due_after_backup(view, target, plan)?,
+            cluster: view.settings().id,
+        };
+        Some((view.backup_targets.get(target)?.value.repository.clone(), request))
     });
     let Some((repository, request)) = expiry else {
         return Ok(());
