@@ -697,7 +697,7 @@ pub fn check_on_vm_host(
         None => "start a host that has it, or choose another snapshot".to_owned(),
     };
     let vm = view.vm_name(vm);
-    let message = format!("snapshot {name} of VM {vm} is missing on its host {host}: {remedy}");
+    let message = format!("snapshot {name} of VM {vm} is missing or damaged on its host {host}: {remedy}");
     Err(rejection(Reason::DisksElsewhere, message).with_detail("vm", vm))
 }
 

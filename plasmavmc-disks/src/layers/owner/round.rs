@@ -584,20 +584,26 @@ impl<'a> Round<'a> {
         })
     }
 
-    async fn report(&self, merge_problem: Option<&str>) -> Result<(), DisksError> {
+    /// Whether this host has each snapshot of the VM.
+    async fn find_snapshots(&self) -> Result<BTreeMap<OperationId, bool>, DisksError> {
         let (disks, vm) = (self.disks, self.vm);
         let looked_for = disks.with_view(|view| snapshots::restore_points(view, vm).snapshots);
-        let found = match looked_for.is_empty() {
-            true => Vec::new(),
-            false => disks.local_snapshot_names(vm).await?,
+        if looked_for.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let found = disks.local_snapshot_names(vm).await?;
+        let is_found = |snapshot: &Snapshot| found.iter().any(|name| name == snapshot.name.as_str());
+        Ok(looked_for.iter().map(|it| (it.operation, is_found(it))).collect())
+    }
+
+    async fn report(&self, merge_problem: Option<&str>) -> Result<(), DisksError> {
+        let (disks, vm) = (self.disks, self.vm);
+        let has = match self.find_snapshots().await {
+            Ok(has) => has,
+            // The problem may be just that the disks cannot be read, and must get through.
+            Err(_) if merge_problem.is_some() => BTreeMap::new(),
+            Err(error) => return Err(error),
         };
-        let has = |snapshot: &Snapshot| {
-            (
-                snapshot.operation,
-                found.iter().any(|name| name == snapshot.name.as_str()),
-            )
-        };
-        let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
         let report = |view: &ClusterView| snapshots::record_host_report(view, vm, disks.host, &has, merge_problem);
         match disks.with_view(report) {
             Some(_) => disks.commit_change(|view| Ok(report(view))).await,

@@ -163,11 +163,7 @@ impl PoolDriver for DirectoryDriver {
     }
 
     async fn seals(&self, volume: &Path, trusted: &TrustedSeals) -> Result<BTreeSet<OperationId>> {
-        // A merge may rename a layer at this moment.
-        let tree = match self.tree(volume).await {
-            Ok(tree) => tree,
-            Err(_) => self.tree(volume).await.unwrap_or_default(),
-        };
+        let tree = self.run_io(volume, read_tree_if_exists).await?;
         let seals = trusted.tags.values().copied();
         Ok(seals.filter(|seal| tree.find(trusted, *seal).is_some()).collect())
     }
@@ -368,11 +364,28 @@ fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
     Ok(found)
 }
 
+/// A volume that does not exist has no layers. One that cannot be read may have any.
+fn read_tree_if_exists(volume: &Path) -> io::Result<LayerTree> {
+    // A merge may rename a layer at this moment.
+    let tree = layers::read_tree(volume).or_else(|_| layers::read_tree(volume));
+    Ok(LayerTree(if_exists(tree)?.unwrap_or_default()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_volume_that_cannot_be_read_does_not_count_as_one_without_snapshots() {
+        let pool = tempfile::tempdir().unwrap();
+        pool_fs::register(pool.path());
+        let volume = pool.path().join("web");
+        assert!(read_tree_if_exists(&volume).unwrap().0.is_empty());
+        std::os::unix::fs::symlink(&volume, &volume).unwrap();
+        read_tree_if_exists(&volume).unwrap_err();
+    }
 
     #[test]
     fn no_layer_is_removed_below_one_whose_backing_name_has_become_other_text() {

@@ -65,6 +65,10 @@ mod slow {
     refuses_seals() { refused vm snapshot create $vm three; refused backup create $vm; }
     refuses_merge() { plasmavmc vm snapshot delete $vm one; soon says "cannot seal or merge .*$named" problems; }
     refuses_resync() { plasmavmc vm update $vm --replicas 2; soon says "cannot sync: .*$named" problems; }
+    # A host that has met the link in a listing of its layers has reported the snapshot as damaged.
+    refuses_revert() {
+        refuses "$named|two .* damaged on its host" timeout 120 plasmavmc vm snapshot revert $vm two --discard-undo
+    }
     refuses_move() { refused vm move-disk $vm shared; }
     restore_replaces() { removes backup restore $vm --yes --discard-undo; }
     delete_removes() { removes vm delete $vm --force --yes; }
@@ -153,7 +157,7 @@ mod slow {
             (layer, "refuses_resync; delete_removes"),
             (
                 "reverted; existing $volume.layer-$(backing_tag)*",
-                "refused vm snapshot revert $vm two --discard-undo; delete_removes",
+                "refuses_revert; delete_removes",
             ),
             (
                 "stopped; files $SHARED/$vm-d.$id",
