@@ -19,20 +19,24 @@ use plasmavmc_types::VmId;
 use tokio::time::{sleep, timeout_at};
 
 use super::files::ReplicaFiles;
-use super::{KeeperDeps, KeeperError};
+use super::{KeeperDeps, KeeperError, KeeperShared};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Work that keeps failing must not make it spin.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
-pub(super) async fn watch(deps: Arc<KeeperDeps>, vm: VmId) -> Infallible {
+pub(super) async fn watch(deps: Arc<KeeperDeps>, vm: VmId, shared: Arc<KeeperShared>) -> Infallible {
     let mut requests = deps.disks.file_check_requests();
     loop {
         // The sender lives as long as `deps`.
         let _ = timeout_at(next_tick(CHECK_INTERVAL), requests.changed()).await;
         match check(&deps, vm).await {
-            Ok(()) => {}
+            Ok(()) => *shared.file_check_problem.lock() = None,
+            Err(KeeperError::Io(error)) => {
+                let problem = format!("the files of its replica cannot be checked: {error}");
+                *shared.file_check_problem.lock() = Some(problem);
+            }
             Err(KeeperError::Write(WriteError::Conflict)) => requests.mark_changed(),
             // The host reports a pool that fails, and a store that it cannot reach.
             Err(error) => tracing::debug!(%vm, error = %error_chain(&error), "check of a replica's files postponed"),

@@ -195,6 +195,8 @@ struct KeeperShared {
     stalled_export: watch::Sender<Option<(HostId, u64)>>,
     /// Why the keeper is stuck, for users.
     problem: Mutex<Option<String>>,
+    /// Why [`lost_files`] cannot tell whether the replica still has its files, for users.
+    file_check_problem: Mutex<Option<String>>,
 }
 
 #[derive(Debug, Clone)]
@@ -316,7 +318,7 @@ impl Keepers {
             let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
             let shared = Arc::<KeeperShared>::default();
             let keeper = keeper::Keeper::new(self, vm, Arc::clone(&shared));
-            let watch_files = lost_files::watch(Arc::clone(&self.deps), vm);
+            let watch_files = lost_files::watch(Arc::clone(&self.deps), vm, Arc::clone(&shared));
             self.spawn_task(async move {
                 tokio::select! {
                     () = keeper.run(taken) => {}
@@ -330,7 +332,10 @@ impl Keepers {
 
     /// Why replicas are out of sync, for users.
     pub fn warnings(&self) -> Vec<String> {
-        let problem = |(vm, handle): (&VmId, &KeeperHandle)| Some((*vm, handle.shared.problem.lock().clone()?));
+        let problem = |(vm, handle): (&VmId, &KeeperHandle)| {
+            let stuck = handle.shared.problem.lock().clone();
+            Some((*vm, stuck.or_else(|| handle.shared.file_check_problem.lock().clone())?))
+        };
         let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
         let describe = |(vm, error): (VmId, String)| self.deps.cache.read(|view| replication_warning(view, vm, &error));
         problems.into_iter().map(describe).collect()

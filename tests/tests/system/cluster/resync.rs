@@ -157,6 +157,12 @@ mod slow {
                 create --disk pool=default,size=8M; io 1 'write -P 1 0 1M'
                 plasmavmc vm update db --replicas 2; plasmavmc vm start db; protected
 
+                # A file that cannot be read is not gone, but the host has to say so while that lasts.
+                id_file=$(echo ${POOLS[2]}/.copy.*/id); cp -p $id_file $id_file.real; ln -s id.real $id_file.link
+                mv -T $id_file.link $id_file; soon says 'replica cannot be checked' plasmavmc host get h2
+                is_quiet() { [[ $(plasmavmc host get h2) != *'cannot be checked'* ]]; }
+                mv -T $id_file.real $id_file; soon is_quiet
+
                 # The replica of an idle guest, and then the files that the guest itself has open.
                 rm $(volumes 2)*; rebuilt 2; says 'on host h2 .*a file of disk .* is gone' plasmavmc cluster status
                 rm $(volumes 1); rebuilt 1; on h2; says 'state +running' plasmavmc vm get db
