@@ -121,7 +121,7 @@ fn check_keeps_backups(
         return Err(rejection(Reason::Contended, message).into());
     };
     let message = match listed {
-        Ok(backups) => match retention::count_lost(view, name, [old, plan.keep], backups, calendar_periods) {
+        Ok(backups) => match retention::count_lost(view, name, old, plan, backups, wall_ms(), calendar_periods) {
             0 => return Ok(()),
             count => format!(
                 "the shorter retention of plan {name} permanently deletes {count} of its backups in {target}, with the \

@@ -124,7 +124,14 @@ fn a_shorter_retention_says_what_it_costs_and_needs_consent() {
         decide(7, false, Ok(backups.clone())),
         code,
         reason,
-        "deletes 3 of its backups",
+        "deletes 4 of its backups",
+    );
+    // All ten would stay now, but the next backup takes the place of one.
+    check(
+        decide(10, false, Ok(backups.clone())),
+        code,
+        reason,
+        "deletes 1 of its backups",
     );
     check(
         decide(7, false, Err("no answer".to_owned())),
@@ -133,7 +140,7 @@ fn a_shorter_retention_says_what_it_costs_and_needs_consent() {
         "cannot be counted",
     );
     assert!(decide(7, true, Ok(backups.clone())).is_ok());
-    assert!(decide(10, false, Ok(backups)).is_ok());
+    assert!(decide(11, false, Ok(backups)).is_ok());
     assert!(decide(15, false, Err("no answer".to_owned())).is_ok());
 }
 

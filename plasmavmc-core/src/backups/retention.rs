@@ -31,12 +31,15 @@ pub fn shortened(view: &ClusterView, name: &ShortName, next: &BackupPlan) -> Opt
     (next.keep.is_shorter_than(old) && !is_append_only).then_some(old)
 }
 
-/// How many backups of a plan the retention `old` keeps, and `new` does not. Those of deleted VMs stay anyway.
+/// How many backups of a plan the retention `old` would keep after the next backup of each VM, and that of `next` does
+/// not. Those of deleted VMs stay anyway.
 pub fn count_lost(
     view: &ClusterView,
     plan: &ShortName,
-    [old, new]: [Retention; 2],
+    old: Retention,
+    next: &BackupPlan,
     backups: &[Backup],
+    now_ms: u64,
     periods: impl Fn(u64) -> CalendarPeriods,
 ) -> usize {
     let mut by_vm = BTreeMap::<VmId, Vec<u64>>::new();
@@ -48,9 +51,13 @@ pub fn count_lost(
     }
     by_vm.retain(|vm, _| view.vm_record(*vm).is_some());
     let lost = |mut times_ms: Vec<u64>| {
+        // The next backup takes one of the places.
+        let newest_ms = times_ms.iter().copied().max().unwrap_or(0);
+        let due_ms = newest_ms.saturating_add(next.every_s.get().saturating_mul(1000));
+        times_ms.push(due_ms.max(now_ms));
         times_ms.sort_unstable_by_key(|at_ms| Reverse(*at_ms));
         let backups: Vec<CalendarPeriods> = times_ms.into_iter().map(&periods).collect();
-        let both = old.keeps(&backups).into_iter().zip(new.keeps(&backups));
+        let both = old.keeps(&backups).into_iter().zip(next.keep.keeps(&backups));
         both.filter(|(before, after)| *before && !*after).count()
     };
     by_vm.into_values().map(lost).sum()

@@ -216,7 +216,7 @@ mod slow {
         again() { plasmavmc backup create web; plasmavmc backup delete $(ls -t nas/snapshots | head -1); }
         has_backups() { [[ $(ls nas/snapshots | wc -l) == $1 && $(plasmavmc op list) != *backup* ]]; }
         plasmavmc backup plan set nightly --keep-last 3 --no-test; soon has_backups 2; again; soon has_backups 3
-        refuses 'deletes 1 of its backups' plasmavmc backup plan set nightly --keep-last 1
+        refuses 'deletes 2 of its backups' plasmavmc backup plan set nightly --keep-last 1
         plasmavmc backup plan set nightly --keep-last 1 --yes; again; soon has_backups 2
 
         plasmavmc backup plan delete nightly; plasmavmc vm stop web --force; rm $POOL/tpm.*/tpm*
