@@ -73,7 +73,8 @@ impl RepositoryFault {
                 "Put it back. If it was removed on purpose, delete the backup by this ID, or run 'restic rebuild-index'"
             }
             Self::IncompleteBackup(_) => {
-                "Put missing files back, and run 'restic rebuild-index'. If that does not help, delete the backup"
+                "Put missing files back. Otherwise run 'restic rebuild-index', back up each VM again, and check the target. \
+                 Then delete the backups that it still names"
             }
             Self::DamagedPack(_) => {
                 "Move the file out of the repository, run 'restic rebuild-index', and check all data"
@@ -104,7 +105,7 @@ pub struct RepositoryFaults(BTreeSet<RepositoryFault>);
 
 impl RepositoryFaults {
     const MAX_PER_KIND: usize = 8;
-    const MAX_SHOWN: usize = 2;
+    const MAX_SHOWN_PER_KIND: usize = 2;
     const MAX_SUBJECT_BYTES: usize = 80;
 
     /// Returns whether it was added. The process that reads a repository may have been taken over, so its words are checked.
@@ -147,13 +148,17 @@ impl FromIterator<RepositoryFault> for RepositoryFaults {
     }
 }
 
-/// The gravest ones, and the remedy for the first.
+/// The first ones of each kind, so that a missing file is named beside the backups that need it. Then the remedy for the
+/// gravest.
 impl fmt::Display for RepositoryFaults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(gravest) = self.0.first() else {
             return Ok(());
         };
-        let shown = Vec::from_iter(self.iter().take(Self::MAX_SHOWN).map(ToString::to_string));
+        let all = Vec::from_iter(self.iter());
+        let kinds = all.chunk_by(|one, other| one.is_same_kind(other));
+        let shown = kinds.flat_map(|faults| faults.iter().take(Self::MAX_SHOWN_PER_KIND));
+        let shown = Vec::from_iter(shown.map(ToString::to_string));
         f.write_str(&shown.join("; "))?;
         if self.0.len() > shown.len() {
             write!(f, "; and at least {} more", self.0.len() - shown.len())?;
@@ -175,6 +180,14 @@ mod tests {
         assert_eq!(faults.iter().count(), RepositoryFaults::MAX_PER_KIND + 1);
         let text = faults.to_string();
         assert!(text.starts_with("the repository was tampered with: index/ab"), "{text}");
-        assert!(text.contains("at least 7 more. Treat it as an attack"), "{text}");
+        assert!(text.contains("at least 6 more. Treat it as an attack"), "{text}");
+    }
+
+    #[test]
+    fn a_missing_file_is_named_however_many_backups_need_it() {
+        let backups = (0..5).map(|number| RepositoryFault::IncompleteBackup(number.to_string()));
+        let mut faults = RepositoryFaults::from_iter(backups);
+        faults.insert(RepositoryFault::MissingPack("data/ab/abcd".to_owned()));
+        assert!(faults.to_string().contains("data/ab/abcd is missing"), "{faults}");
     }
 }

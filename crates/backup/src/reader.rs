@@ -64,7 +64,9 @@ impl<'a> Reader<'a> {
     pub fn lost_piece_error(&self, (_, id): PieceKey) -> BackupError {
         let faults = self.repository.faults();
         if faults.is_empty() {
-            return BackupError::Damaged(format!("the index has no piece {id}. Run 'restic rebuild-index'"));
+            return BackupError::Damaged(format!(
+                "the index has no piece {id}. A check of the target says what to do"
+            ));
         }
         BackupError::Faulty(faults)
     }
