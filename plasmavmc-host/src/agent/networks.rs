@@ -488,12 +488,8 @@ fn desired_state(
     }
     add_guest_names(view, &mut privates);
     let is_encrypted = privates.values().any(|private| private.network.encrypted);
-    let storage = hosts
-        .keys()
-        .filter(|host| **host != me)
-        .filter_map(|host| view.port_report(*host)?.replica_probe);
     DesiredNetworks {
-        storage_addresses: storage.map(|address| address.ip()).collect(),
+        storage_addresses: storage_addresses(view, hosts, me),
         host_addresses: if guests.is_empty() {
             BTreeSet::new()
         } else {
@@ -513,6 +509,13 @@ fn desired_state(
         guests: with_unique_taps(guests),
         offline_qemus: OfflineQemus::default(),
     }
+}
+
+/// Those of the other hosts.
+fn storage_addresses(view: &ClusterView, hosts: &BTreeMap<HostId, IpAddr>, me: HostId) -> BTreeSet<IpAddr> {
+    let others = hosts.keys().filter(|host| **host != me);
+    let probes = others.filter_map(|host| view.port_report(*host)?.replica_probe);
+    probes.map(|address| address.ip()).collect()
 }
 
 /// Gives each network the names of its VMs on all hosts.
