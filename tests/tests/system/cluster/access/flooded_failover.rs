@@ -118,6 +118,8 @@ async fn fail_over(cluster: &NamespaceCluster, leads: usize, vm: &str) -> Result
     for host in &followers {
         restart_with_few_descriptors(cluster, *host).await?;
     }
+    // If neither has heard the leader since its restart, they take its loss for a cold start, and wait three minutes.
+    cluster.until_heartbeats(followers[0], leads).await?;
     ensure!(runs_vm(cluster, leads, vm), "the VM has left its host too early");
     let still_leads = format!(
         "says '^leader:? +{}' plasmavmc cluster status",
