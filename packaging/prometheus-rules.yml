@@ -23,7 +23,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The leader changes often: check the network and the disks"}
       - alert: PlasmaVMCSlowDisk
-        expr: histogram_quantile(0.99, rate(chainfire_fsync_seconds_bucket[10m])) > 0.5
+        expr: histogram_quantile(0.75, rate(chainfire_fsync_seconds_bucket[10m])) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "The system disk of {{ $labels.instance }} is too slow for the store"}

@@ -7,7 +7,7 @@
 //! ```
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,10 +18,10 @@ use crate::reserve_file::ReserveFile;
 /// How often the free space is checked.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A log sync that takes longer is slow: hosts that get no heartbeat response for some seconds freeze their VMs.
+/// A log sync that takes longer is slow.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
-/// A single slow sync is harmless. The disk counts as slow if all syncs are slow for this long.
-const MIN_SLOW_DURATION: Duration = Duration::from_secs(2);
+/// A single slow sync is harmless. The disk counts as slow after this many in a row.
+const MIN_SLOW_SYNCS: u32 = 3;
 
 /// The size of the reserve file as a multiple of the reserve.
 const RESERVE_FILE_FACTOR: u64 = 2;
@@ -54,8 +54,8 @@ pub struct DiskMonitor {
     shortage: Mutex<SpaceShortage>,
     /// A write has failed, and the reserve file has not been released since.
     write_failed: AtomicBool,
-    /// When the current series of slow syncs began.
-    slow_since: Mutex<Option<Instant>>,
+    /// How many of the last syncs were slow, in a row.
+    slow_syncs: AtomicU32,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +87,7 @@ impl DiskMonitor {
             reserve_file: ReserveFile::new(directory),
             shortage: Mutex::default(),
             write_failed: AtomicBool::new(false),
-            slow_since: Mutex::new(None),
+            slow_syncs: AtomicU32::new(0),
         };
         if let Some((free, total)) = monitor.measure_space() {
             let held = monitor.reserve_file.reserved_bytes().unwrap_or(0);
@@ -179,20 +179,16 @@ impl DiskMonitor {
 
     /// Records the duration of a log sync.
     pub fn record_sync(&self, took: Duration) {
-        let mut slow_since = self.slow_since.lock();
         if took < SLOW_SYNC_THRESHOLD {
-            *slow_since = None;
-        } else if slow_since.is_none() {
-            *slow_since = Instant::now().checked_sub(took);
+            self.slow_syncs.store(0, Ordering::Relaxed);
+        } else {
+            self.slow_syncs.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Whether every sync has been slow for some time. A sync that hangs is not seen here, but by
-    /// [`crate::raft::fitness`].
+    /// Whether the last syncs were all slow. A sync that hangs is not seen here, but by [`crate::raft::fitness`].
     pub fn is_slow(&self) -> bool {
-        self.slow_since
-            .lock()
-            .is_some_and(|since| since.elapsed() >= MIN_SLOW_DURATION)
+        self.slow_syncs.load(Ordering::Relaxed) >= MIN_SLOW_SYNCS
     }
 
     /// Whether a write may be accepted.
@@ -293,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_slow_when_all_of_its_syncs_are_for_some_time() {
+    fn a_disk_is_slow_when_several_syncs_in_a_row_are() {
         let check = |took_ms: &[u64], expected: bool| {
             let monitor = DiskMonitor::new(Path::new("."), 0);
             took_ms
@@ -303,9 +299,8 @@ mod tests {
         };
         check(&[], false);
         check(&[999, 999, 999], false);
-        check(&[1500], false);
-        check(&[2100], true);
-        check(&[2100, 1000], true);
-        check(&[2100, 5], false);
+        check(&[20_000], false);
+        check(&[2100, 1000, 1000], true);
+        check(&[2100, 1000, 5, 1000], false);
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 pub use openraft::rt::WatchReceiver;
 use openraft::type_config::alias;
 
-use crate::kv::TxnResult;
+use crate::kv::{MembershipId, TxnResult};
 use crate::proto;
 
 /// The id of a member. It is never reused, not even for the same machine.
@@ -87,4 +87,13 @@ pub type RaftStatus = openraft::RaftMetrics<TypeConfig>;
 
 pub fn new_log_id(term: u64, leader: MemberId, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: leader }, index)
+}
+
+pub fn membership_id(membership: &StoredMembership) -> MembershipId {
+    let id = |entry: LogId| MembershipId {
+        term: entry.leader_id.term,
+        leader: entry.leader_id.node_id,
+        index: entry.index,
+    };
+    membership.log_id().map(id).unwrap_or_default()
 }

@@ -6,5 +6,6 @@
   <port protocol="tcp" port="50052"/>
   <port protocol="tcp" port="61000-61255"/>
   <port protocol="udp" port="4789"/>
+  <port protocol="udp" port="50051"/>
   <port protocol="udp" port="50052"/>
 </service>

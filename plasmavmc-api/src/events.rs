@@ -1,7 +1,5 @@
 //! `plasmavmc.EventService`: streams events as they happen. core::events turns changes into text.
 
-use std::collections::BTreeMap;
-
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_core::events;
@@ -69,8 +67,7 @@ pub(super) async fn watch(
         client: Subscriber(sender),
     };
     // Changes contain whole specifications, so only their events are queued for the client.
-    let heartbeat_ms = streamer.backend.read_view(|view| view.timings().heartbeat_ms);
-    let times = historical_timestamps(&past, heartbeat_ms, wall_ms());
+    let times = historical_timestamps(&past, wall_ms());
     let past = streamer.changes_to_events(&past, &times, &mut visible_vms);
     let bytes: usize = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
     let charge = streamer.backend.account.charge(bytes)?;
@@ -219,6 +216,7 @@ fn timestamp_ms(change: &CacheChange) -> Option<u64> {
         (_, Some(Entry::Operation(_, operation))) => operation.updated_at_ms,
         (_, Some(Entry::Decision(_, decision))) => decision.at_ms,
         (_, Some(Entry::Audit(_, record))) => record.at_ms,
+        (_, Some(Entry::Heartbeat(_, heartbeat))) => heartbeat.at_ms,
         // With the same state, `since_ms` is older than this change: another field has changed.
         (before, Some(Entry::Status(_, status))) if !is_same_state(before.as_ref(), status) => status.since_ms,
         _ => 0,
@@ -230,25 +228,16 @@ fn is_same_state(before: Option<&Entry>, after: &plasmavmc_types::VmStatus) -> b
     matches!(before, Some(Entry::Status(_, before)) if before.state == after.state)
 }
 
-/// When each of these changes happened, in order. The store records no time, so a change without a time of its own is
-/// dated by the heartbeats since the last change that has one.
-fn historical_timestamps(changes: &[CacheChange], heartbeat_ms: u64, now_ms: u64) -> Vec<u64> {
+/// When each of these changes happened, in order. The store records no time, so a change without a time of its own gets
+/// that of the last one that has one. Each host writes a heartbeat twice a minute.
+fn historical_timestamps(changes: &[CacheChange], now_ms: u64) -> Vec<u64> {
     // Calls are stored up to minutes after they were made.
     let stored_at_ms = |change: &CacheChange| timestamp_ms(change).filter(|_| !matches!(change.key, Key::Audit(_)));
     let mut known_ms = changes.iter().find_map(stored_at_ms).unwrap_or(now_ms);
     let mut times = Vec::with_capacity(changes.len());
-    for run in changes.split_inclusive(|change| stored_at_ms(change).is_some()) {
-        let next_ms = run.last().and_then(stored_at_ms).unwrap_or(now_ms);
-        let (mut heartbeats, mut most) = (BTreeMap::<HostId, u64>::new(), 0);
-        for change in run {
-            if let Key::Heartbeat(host) = change.key {
-                let count = heartbeats.entry(host).or_default();
-                *count += 1;
-                most = most.max(*count);
-            }
-            times.push(timestamp_ms(change).unwrap_or(next_ms.min(known_ms + most * heartbeat_ms)));
-        }
-        known_ms = next_ms;
+    for change in changes {
+        known_ms = stored_at_ms(change).unwrap_or(known_ms);
+        times.push(timestamp_ms(change).unwrap_or(known_ms));
     }
     times
 }
@@ -299,20 +288,7 @@ mod tests {
             change(revision, Entry::Decision(DecisionId { at_ms, salt: 0 }, decision))
         };
         let changes = [placed(1), decided(2, 5_000), placed(2), decided(3, 7_000), placed(4)];
-        let times = |changes: &[CacheChange]| historical_timestamps(changes, 1000, 60_000);
+        let times = |changes: &[CacheChange]| historical_timestamps(changes, 60_000);
         assert_eq!(times(&changes), [5_000, 5_000, 5_000, 7_000, 7_000]);
-
-        let beat = |number| {
-            let host = HostId::from_uuid(uuid::Uuid::from_u128(number));
-            CacheChange {
-                key: Key::Heartbeat(host),
-                after: None,
-                ..placed(3)
-            }
-        };
-        let mut changes = vec![decided(2, 5_000), beat(1), beat(2), beat(1), beat(2), placed(3)];
-        assert_eq!(times(&changes)[5], 7_000, "two hosts count the same two seconds");
-        changes.push(decided(4, 6_500));
-        assert_eq!(times(&changes)[5], 6_500, "it is not later than what follows");
     }
 }

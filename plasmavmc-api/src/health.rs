@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use chainfire::types::WatchReceiver;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use plasmavmc_core::access::scope::Scope;
@@ -86,6 +87,15 @@ pub fn problems(member: &Member) -> BySubject<Problem> {
         .read_with_heartbeats(|view, ages| health::problems(view, ages, voters, &probes, wall_ms()));
     let mut history = health.history.lock();
     history.observe(found, millis(health.began.elapsed()), wall_ms())
+}
+
+/// Whether what this member has in its log is applied in time. A read is answered although writes wait for the disks.
+pub async fn is_committing(local_member: &Member, timeout: Duration) -> bool {
+    let Ok(member) = local_member.node.member() else {
+        return false;
+    };
+    let last = member.raft().metrics().borrow_watched().last_log_index;
+    member.state().wait_applied(last.unwrap_or(0), timeout).await.is_ok()
 }
 
 /// Calls the members whose turn it is.

@@ -330,6 +330,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
     let HostView {
         record,
         session,
+        closing: _,
         heartbeat,
     } = view.hosts.get(&id)?;
     let record = &record.as_ref()?.value;
@@ -442,6 +443,7 @@ mod tests {
         let mut view = ClusterView::default();
         let record = samples::host_record().with_mode(HostMode::Maintenance);
         *view.hosts.entry(id).or_default() = HostView {
+            closing: None,
             record: Some(Stored::new(record.with_departure(None), 1)),
             session: Some(Stored::new(samples::session(1), 2)),
             heartbeat: Some(Stored::new(samples::heartbeat(1), 3)),

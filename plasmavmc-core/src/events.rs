@@ -83,6 +83,7 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Decision(_, _, after) => decision_event(view, after?),
         Changed::Audit(_, _, after) => Some(audit_event(view, after?)),
         Changed::Config(..)
+        | Changed::Closing(..)
         | Changed::Heartbeat(..)
         | Changed::Migration(..)
         | Changed::PoolStamps(..)

@@ -10,7 +10,8 @@
 //!   plan          what the controller does
 //!   reconcile     what a host does
 //!   disks         what the owner of a VM's disks does
-//!   session       the heartbeats and the lease of a host
+//!   session       the session and the heartbeats of a host
+//!   leases        what hosts ask the voters, and what these grant
 //!
 //!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access,
 //!   certificate, operations, ports, drives
@@ -46,6 +47,7 @@ pub mod failover;
 pub mod firmware;
 pub mod health;
 pub mod images;
+pub mod leases;
 pub mod migration;
 pub mod networks;
 pub mod nfs;
@@ -56,6 +58,7 @@ pub mod plan;
 pub mod pools;
 pub mod ports;
 pub mod problem;
+pub mod quorum;
 pub mod reconcile;
 pub mod replicas;
 mod rotation;

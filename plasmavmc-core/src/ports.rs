@@ -10,12 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{Address, HostId, HostPort, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};
 
 use crate::problem::{BySubject, Problem, SHORT_DELAY_MS};
+use crate::quorum::VoterReports;
 use crate::replicas::join_with_and;
 use crate::rotation::Rotation;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible::{self, HostState};
 
-/// A port is blocked after this many consecutive failures, if its host has sent a heartbeat between any two of them.
+/// A port is blocked after this many consecutive failures while its host was in contact.
 const BLOCKED_AFTER_FAILURES: u32 = 3;
 /// A host is warned when the disks that it has would take this share of its replica ports.
 const NEARLY_FULL_PERCENT: usize = 90;
@@ -26,13 +27,11 @@ pub struct ProbeTarget {
     pub port: HostPort,
     /// For a UDP port, the cluster address of the host: only its IP address counts.
     pub address: Address,
-    /// The revision of the host's last heartbeat.
-    pub heartbeat: u64,
 }
 
-/// The ports of other hosts that this one needs. A witness sends no heartbeats; the list of members shows whether it is
-/// reachable.
-pub fn probe_targets(view: &ClusterView, me: HostId) -> Vec<ProbeTarget> {
+/// The ports of other hosts that this one needs. Of a witness that is only the port for leases: the list of members shows
+/// whether it is reachable otherwise.
+pub fn probe_targets(view: &ClusterView, voters: &VoterReports, me: HostId) -> Vec<ProbeTarget> {
     let private = view.networks.values().filter_map(|network| network.value.as_private());
     let tunnels = private.map(|network| match network.encrypted {
         true => PortPurpose::EncryptedNetworks,
@@ -40,11 +39,19 @@ pub fn probe_targets(view: &ClusterView, me: HostId) -> Vec<ProbeTarget> {
     });
     let tunnels: BTreeSet<PortPurpose> = tunnels.collect();
     let mut targets = Vec::new();
-    for (&host, known) in view.hosts.iter().filter(|(host, _)| **host != me) {
-        let cluster = view.host_record(host).and_then(|record| record.cluster_address());
-        let (Some(cluster), Some(heartbeat), Some(report)) = (cluster, &known.heartbeat, view.port_report(host)) else {
+    for record in view.host_records().filter(|record| record.id() != me) {
+        let host = record.id();
+        let Some(cluster) = record.cluster_address() else {
             continue;
         };
+        let target = |purpose, address| ProbeTarget {
+            port: HostPort { host, purpose },
+            address,
+        };
+        if voters.answering.contains_key(cluster.as_str()) {
+            targets.push(target(PortPurpose::Leases, cluster.clone()));
+        }
+        let Some(report) = view.port_report(host) else { continue };
         let mut addresses = vec![(PortPurpose::Cluster, cluster.clone())];
         let replicas = report
             .replica_probe
@@ -53,11 +60,7 @@ pub fn probe_targets(view: &ClusterView, me: HostId) -> Vec<ProbeTarget> {
         if report.answers_udp {
             addresses.extend(tunnels.iter().map(|purpose| (*purpose, cluster.clone())));
         }
-        targets.extend(addresses.into_iter().map(|(purpose, address)| ProbeTarget {
-            port: HostPort { host, purpose },
-            address,
-            heartbeat: heartbeat.revision,
-        }));
+        targets.extend(addresses.into_iter().map(|(purpose, address)| target(purpose, address)));
     }
     targets
 }
@@ -66,8 +69,8 @@ pub fn probe_targets(view: &ClusterView, me: HostId) -> Vec<ProbeTarget> {
 #[derive(Debug)]
 pub struct ProbeRounds {
     rotation: Rotation,
-    /// For each port that failed in the last round: how often it has failed, and the last heartbeat of its host.
-    failures: BTreeMap<HostPort, (u32, u64)>,
+    /// For each port that failed in the last round: how often it has failed while its host was in contact.
+    failures: BTreeMap<HostPort, u32>,
 }
 
 impl ProbeRounds {
@@ -87,22 +90,28 @@ impl ProbeRounds {
     }
 
     /// Records the targets that have failed in a round, and returns the ports that count as blocked.
-    pub fn record_round(&mut self, failed: &[ProbeTarget]) -> Vec<HostPort> {
+    pub fn record_round(&mut self, failed: &[ProbeTarget], is_in_contact: impl Fn(HostId) -> bool) -> Vec<HostPort> {
         let count = |target: &ProbeTarget| {
-            let failures = match self.failures.get(&target.port) {
-                Some((failures, heartbeat)) if *heartbeat == target.heartbeat => *failures,
-                Some((failures, _)) => failures.saturating_add(1),
-                None => 1,
-            };
-            (target.port, (failures, target.heartbeat))
+            let before = self.failures.get(&target.port).copied().unwrap_or(0);
+            let counts = is_in_contact(target.port.host);
+            (target.port, before.saturating_add(u32::from(counts)))
         };
         self.failures = failed.iter().map(count).collect();
         let blocked = self
             .failures
             .iter()
-            .filter(|(_, (failures, _))| *failures >= BLOCKED_AFTER_FAILURES);
+            .filter(|(_, failures)| **failures >= BLOCKED_AFTER_FAILURES);
         blocked.map(|(port, _)| *port).collect()
     }
+}
+
+/// Whether a failed probe of this host counts. A witness is never heard, but its port fails only while its server listens.
+pub fn is_in_contact(view: &ClusterView, heartbeat_ages: &HeartbeatAges, host: HostId) -> bool {
+    is_witness(view, host) || !heartbeat_ages.is_suspect(host, &view.timings())
+}
+
+fn is_witness(view: &ClusterView, host: HostId) -> bool {
+    view.host_record(host).is_some_and(|record| record.is_witness())
 }
 
 /// The ports that are blocked between hosts that are online, and the hosts that are about to run out of replica ports.
@@ -113,7 +122,8 @@ pub fn problems(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> BySubject
     let mut reporters: BTreeMap<HostPort, Vec<String>> = BTreeMap::new();
     for &host in view.hosts.keys().filter(|host| is_online(**host)) {
         let Some(report) = view.port_report(host) else { continue };
-        for port in report.blocked.iter().filter(|port| is_online(port.host)) {
+        let is_running = |port: &&HostPort| is_online(port.host) || is_witness(view, port.host);
+        for port in report.blocked.iter().filter(is_running) {
             reporters.entry(*port).or_default().push(view.host_name(host));
         }
         let shortage = describe_shortage(view, host, disks.get(&host).copied().unwrap_or(0), report);
@@ -138,6 +148,10 @@ pub fn blocked_problem(view: &ClusterView, port: HostPort, reporters: &[String])
         PortPurpose::Cluster => (
             format!("TCP port {cluster_port} of {ip}"),
             "migrations, replicas and consoles fail",
+        ),
+        PortPurpose::Leases => (
+            format!("UDP port {cluster_port} of {ip}"),
+            "HA VMs may be frozen when another host fails",
         ),
         PortPurpose::Replicas => {
             let report = view.port_report(port.host)?;
@@ -226,7 +240,7 @@ mod tests {
     #[test]
     fn a_host_tries_the_ports_that_the_others_answer_at_and_that_are_needed() {
         let tried = |cluster: &Cluster| -> Vec<String> {
-            let targets = probe_targets(&cluster.view, host_id(1)).into_iter();
+            let targets = probe_targets(&cluster.view, &cluster.heard.voters, host_id(1)).into_iter();
             targets
                 .map(|it| format!("{:?} {}", it.port.purpose, it.address))
                 .collect()
@@ -239,29 +253,31 @@ mod tests {
         ];
         assert_eq!(tried(&cluster), expected);
         expected.insert(2, "PrivateNetworks 10.0.0.2:50052");
-        assert_eq!(tried(&cluster.with_private_network("blue", "10.90.1.0/24")), expected);
+        let mut cluster = cluster.with_private_network("blue", "10.90.1.0/24");
+        assert_eq!(tried(&cluster), expected);
+        cluster.heard.voters.answering = [("10.0.0.2:50052".to_owned(), true)].into();
+        expected.insert(0, "Leases 10.0.0.2:50052");
+        assert_eq!(tried(&cluster), expected);
     }
 
     #[test]
-    fn a_port_is_blocked_only_if_it_keeps_failing_while_its_host_sends_heartbeats() {
-        // Each round fails at this heartbeat, or succeeds.
-        let table: [(&[Option<u64>], bool); 6] = [
-            (&[Some(1), Some(2)], false),
-            (&[Some(1), Some(2), Some(3)], true),
-            (&[Some(1), Some(2), Some(3), Some(3)], true),
-            (&[Some(1), Some(2), Some(3), None], false),
-            (&[Some(1), Some(2), None, Some(4)], false),
-            (&[Some(1), Some(1), Some(1), Some(1), Some(2)], false),
+    fn a_port_is_blocked_only_if_it_keeps_failing_while_its_host_is_in_contact() {
+        // Each round fails while the host is in contact or not, or succeeds.
+        let (fails, is_away, works) = (Some(true), Some(false), None);
+        let table: [(&[Option<bool>], bool); 6] = [
+            (&[fails, fails], false),
+            (&[fails, fails, fails], true),
+            (&[fails, fails, fails, is_away], true),
+            (&[fails, fails, fails, works], false),
+            (&[fails, fails, works, fails], false),
+            (&[fails, is_away, is_away, is_away, fails], false),
         ];
-        let target = probe_targets(&three_hosts().view, host_id(1)).remove(0);
+        let target = probe_targets(&three_hosts().view, &VoterReports::default(), host_id(1)).remove(0);
         for (rounds, expected) in table {
             let (mut failures, mut blocked) = (ProbeRounds::new(host_id(1)), Vec::new());
             for round in rounds {
-                let failed = round.map(|heartbeat| ProbeTarget {
-                    heartbeat,
-                    ..target.clone()
-                });
-                blocked = failures.record_round(failed.as_slice());
+                let failed = round.map(|_| target.clone());
+                blocked = failures.record_round(failed.as_slice(), |_| *round == fails);
             }
             assert_eq!(blocked == [target.port], expected, "{rounds:?}");
         }
@@ -270,13 +286,13 @@ mod tests {
     #[test]
     fn in_a_large_cluster_the_hosts_are_tried_in_turn_and_a_failed_port_in_every_round() {
         let cluster = (1..=21).fold(Cluster::default(), |cluster, host| with_report(cluster, host, |_| ()));
-        let all = probe_targets(&cluster.view, host_id(1));
+        let all = probe_targets(&cluster.view, &cluster.heard.voters, host_id(1));
         let (mut rounds, mut tried) = (ProbeRounds::new(host_id(1)), BTreeSet::new());
         for _ in 0..4 {
             let round = rounds.next_round(all.clone());
             assert!(round.len() <= all.len() / 4 + 1 && round.contains(&all[0]), "{round:?}");
             tried.extend(round.iter().map(|target| target.port));
-            rounds.record_round(&all[..1]);
+            rounds.record_round(&all[..1], |_| true);
         }
         assert_eq!(tried.len(), all.len());
     }
@@ -287,7 +303,8 @@ mod tests {
             (PortPurpose::Cluster, "TCP port 50052 of 10.0.0.3"),
             (PortPurpose::Replicas, "TCP ports 61000-61255 of 10.1.0.3"),
             (PortPurpose::PrivateNetworks, "UDP port 4789 of 10.0.0.3"),
-            (PortPurpose::EncryptedNetworks, "UDP port 50052 of 10.0.0.3"),
+            (PortPurpose::EncryptedNetworks, "UDP port 50051 of 10.0.0.3"),
+            (PortPurpose::Leases, "UDP port 50052 of 10.0.0.3"),
         ] {
             let host = host_id(3);
             let blocked = |report: &mut PortReport| report.blocked = vec![HostPort { host, purpose }];

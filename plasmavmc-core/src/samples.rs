@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     Address, AgentHealth, AttemptId, BootId, BridgeName, Departure, DeparturePolicy, DesiredPower, Epoch, Heartbeat,
-    HeartbeatFields, HeartbeatSequence, HostCapacity, HostId, HostInfo, HostMode, HostName, HostRecord, Image,
-    ImageDigest, ImageName, Incarnation, InstanceNonce, Lan, Network, NetworkKind, ObservedState, Operation,
-    OperationId, OperationKind, OperationState, Placement, PoolName, PrivateNetwork, QemuProcess, ReportedGuestInfo,
-    Session, SessionState, ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
-    VmStatusFields,
+    HeartbeatFields, HostCapacity, HostId, HostInfo, HostMode, HostName, HostRecord, Image, ImageDigest, ImageName,
+    Incarnation, InstanceNonce, Lan, Network, NetworkKind, ObservedState, Operation, OperationId, OperationKind,
+    OperationState, Placement, PoolName, PrivateNetwork, QemuProcess, ReportedGuestInfo, Session, SessionState,
+    ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
+use crate::quorum::{RunOut, SessionReport, VoterSetId};
+use crate::stored::Key;
 use crate::view::{ClusterView, HeartbeatAges, Stored};
 
 /// The text of an id that contains a number.
@@ -85,7 +86,7 @@ impl Cluster {
             epoch: Epoch::FIRST,
             instance: uuid_text(5, number).parse::<InstanceNonce>().unwrap(),
             boot_id: uuid_text(6, number).parse::<BootId>().unwrap(),
-            sequence: HeartbeatSequence(1),
+            at_ms: NOW_MS,
             lease_ms: 4000,
             failover_ms: 6000,
             capacity: HostCapacity {
@@ -174,7 +175,26 @@ impl Cluster {
     }
 
     pub fn with_silent_host(mut self, host: u32, ago_ms: u64) -> Self {
-        self.heard.age_ms.insert(host_id(host), ago_ms);
+        let id = host_id(host);
+        let report = SessionReport {
+            session: self.view.revision_of(&Key::Session(id)),
+            silent_ms: Some(ago_ms),
+            heard_ms: Some(ago_ms),
+            run_out: None,
+        };
+        self.heard.age_ms.insert(id, ago_ms);
+        self.heard.voters.sessions.insert(id, report);
+        self
+    }
+
+    /// The voters say that they have applied the closing of this host, and that their grants have run out.
+    pub fn with_grants_run_out(mut self, host: u32) -> Self {
+        let id = host_id(host);
+        let run_out = RunOut {
+            closing: self.view.revision_of(&Key::Closing(id)),
+            failover_ms: self.view.hosts[&id].stored_terms().unwrap().failover_ms,
+        };
+        self.heard.voters.sessions.get_mut(&id).unwrap().run_out = Some((VoterSetId::default(), run_out));
         self
     }
 

@@ -1,54 +1,34 @@
-//! The terms of a heartbeat: how long its host may let leased VMs execute, and when the host may be fenced. Each
-//! heartbeat contains them, so that the timings of a cluster can be changed while it runs.
+//! The terms of a lease: how long a host may let leased VMs execute, and when it may be fenced.
+//!
+//! A renewal names its terms, and a voter remembers them. But a voter that has just started, or has just got its vote,
+//! cannot know what was granted before. It waits for the *stored* terms instead, which are in the host's heartbeat. So
+//! those are an upper bound of all leases, whenever the timings of the cluster change:
 //!
 //! ```text
-//!   the host's clock       A sent, under the old timings        B sent, under shorter ones
-//!   ----------------------|-----------------------------------|--------------------------------------------> time
-//!   granted by A           <------------- lease of A ------------------------> <-- margin -->|
-//!   B, if nothing is left                                      <- lease -> <- margin ->|     |
-//!   what B says                                                <- the later of both ------->|
+//!   longer timings    the host stores the longer terms ------------------------------> and only then asks for them
+//!   shorter timings   the host asks for the shorter terms --> all longer leases end --> and only then it stores them
 //! ```
-//! # Why no fence happens before the end of the lease and the margin, however old any view of the timings is
+//! [`crate::leases`] keeps these rules.
 //!
-//! 1. *Every deadline comes from a heartbeat.* A host's guard enforces the latest `sent + lease` of the heartbeats that
-//!    counted. For each heartbeat the timings are read once, both for its terms and for the deadline. Timings that pass
-//!    their check leave a margin between the lease and the fence.
-//! 2. *A heartbeat covers all earlier ones.* Within a session a deadline never moves closer, so a heartbeat under
-//!    shorter timings does not take back what an earlier one granted. Taking it back would not be safe: the heartbeat
-//!    may be stored while its response is lost, and then the leader uses its terms while the host uses those of the one
-//!    before. Therefore [`GrantedDeadlines::next_lease_terms`] returns the later of both. When a host sends a heartbeat, it knows
-//!    everything that it was granted, because it accepts a response only before it sends the next heartbeat. A server
-//!    that restarts in the same session reads the stored heartbeat, which covers everything before it, and counts from
-//!    the time of reading, which is later than the sending ([`GrantedDeadlines::from_stored_terms`]). A response that was still on its
-//!    way to the earlier process is lost.
-//! 3. *The leader uses the heartbeat that its fence compares.* It waits at least as long as that heartbeat says, from
-//!    the time when it applied the heartbeat, which is after the sending. The fencing transaction compares that
-//!    heartbeat. If a later one is stored, the fence fails; if none is, then by 2 nothing was granted beyond it.
-//!
-//! So neither the leader's nor the host's view of the timings matters: the current timings can only make the leader
-//! wait longer. A new session begins with nothing granted: it is opened after a fence, which came after the deadline,
-//! or by another boot, whose guard has no deadline.
-//!
-//! Longer timings apply to the leader at once. Shorter timings apply to a host with its first heartbeat that contains
-//! them, or once the leases of its earlier heartbeats have ended, if that is later.
-//!
-//! Must never: judge a host only by the current timings; put less into a heartbeat than was granted already.
+//! Must never: judge a host only by the current timings.
 
 use plasmavmc_types::{Heartbeat, Timings};
+use serde::{Deserialize, Serialize};
 
 use crate::view::{ClusterView, HostView};
 
-/// What a heartbeat says about the lease and the fencing of its host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The additional delay of a guard that has no scheduling priority, or whose memory may be swapped out.
+const GUARD_LATENCY_MS: u64 = 2000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
-    /// How long after the sending, by the clock of its host, leased VMs may execute there.
+    /// How long after the sending of a renewal, by the clock of its host, leased VMs may execute there.
     pub lease_ms: u64,
-    /// How long after the heartbeat was received, by any clock, its host may be fenced.
+    /// How long after its arrival, by the clock of a voter, the host may be fenced. Terms are longer if this is.
     pub failover_ms: u64,
 }
 
 impl LeaseTerms {
-    /// The terms for a host that was granted nothing before.
     pub fn from_timings(timings: &Timings) -> Self {
         Self {
             lease_ms: timings.freeze_after_ms,
@@ -62,61 +42,71 @@ impl LeaseTerms {
             failover_ms: heartbeat.failover_ms,
         }
     }
+
+    /// How long after the sending of a renewal the guard has to freeze. A guard that may be late begins earlier, as far as
+    /// the time between freezing and fencing does not cover its delay.
+    pub fn deadline_ms(self, is_guard_timely: bool) -> u64 {
+        let lateness_ms = if is_guard_timely { 0 } else { GUARD_LATENCY_MS };
+        let needed_ms = Timings::min_failover_ms(self.lease_ms) + lateness_ms;
+        let lacking_ms = needed_ms.saturating_sub(self.failover_ms);
+        self.lease_ms.saturating_sub(lacking_ms)
+    }
 }
 
-/// The latest deadlines that a host's heartbeats have granted it, by its own clock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct GrantedDeadlines {
-    runs_until_ms: u64,
-    fenced_from_ms: u64,
-}
-
-impl GrantedDeadlines {
-    /// What an earlier process of the same session may have been granted, as the stored heartbeat says.
-    pub fn from_stored_terms(stored: LeaseTerms, now_ms: u64) -> Self {
-        let mut granted = Self::default();
-        granted.record_grant(now_ms, stored);
-        granted
-    }
-
-    /// The terms for a heartbeat that is sent now: no less than what is left of earlier grants.
-    pub fn next_lease_terms(&self, timings: &Timings, now_ms: u64) -> LeaseTerms {
-        let own = LeaseTerms::from_timings(timings);
-        LeaseTerms {
-            lease_ms: own.lease_ms.max(self.runs_until_ms.saturating_sub(now_ms)),
-            failover_ms: own.failover_ms.max(self.fenced_from_ms.saturating_sub(now_ms)),
-        }
-    }
-
-    /// Records that a heartbeat with these terms was committed.
-    pub fn record_grant(&mut self, sent_ms: u64, terms: LeaseTerms) {
-        let until = |ms: u64| sent_ms.saturating_add(ms);
-        self.runs_until_ms = self.runs_until_ms.max(until(terms.lease_ms));
-        self.fenced_from_ms = self.fenced_from_ms.max(until(terms.failover_ms));
+impl HostView {
+    pub fn stored_terms(&self) -> Option<LeaseTerms> {
+        Some(LeaseTerms::from_heartbeat(&self.heartbeat.as_ref()?.value))
     }
 }
 
 /// How long a host must be silent before it is fenced.
-pub fn fence_timeout_ms(view: &ClusterView, host: &HostView) -> u64 {
-    let announced = host
-        .heartbeat
-        .as_ref()
-        .map(|heartbeat| LeaseTerms::from_heartbeat(&heartbeat.value).failover_ms);
-    announced.unwrap_or_default().max(view.timings().failover_after_ms)
+pub fn fence_timeout_ms(timings: &Timings, host: &HostView) -> u64 {
+    let stored_ms = host.stored_terms().map_or(0, |terms| terms.failover_ms);
+    stored_ms.max(timings.failover_after_ms)
 }
 
-/// For how long after its last heartbeat a host lets leased VMs execute, at most.
+/// For how long after its last renewal a host lets leased VMs execute, at most.
 pub fn lease_ms(view: &ClusterView, host: &HostView) -> u64 {
-    let announced = host.heartbeat.as_ref().map(|heartbeat| heartbeat.value.lease_ms);
-    announced.unwrap_or(view.timings().freeze_after_ms)
+    let stored = host.stored_terms();
+    stored.map_or(view.timings().freeze_after_ms, |terms| terms.lease_ms)
 }
 
-/// Whether the last heartbeat of a host was sent under other terms than the current ones.
+/// Whether a host has stored other terms than those of the current timings.
 pub fn has_outdated_terms(view: &ClusterView, host: &HostView) -> bool {
-    let heartbeat = host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value);
-    heartbeat
-        .is_some_and(|heartbeat| LeaseTerms::from_heartbeat(heartbeat) != LeaseTerms::from_timings(&view.timings()))
+    let current = LeaseTerms::from_timings(&view.timings());
+    host.stored_terms().is_some_and(|terms| terms != current)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::samples::{Cluster, host_id};
+
+    #[test]
+    fn a_host_is_judged_by_its_stored_terms_or_by_the_timings_whichever_is_longer() {
+        for (lease_ms, failover_ms, timeout_ms, is_outdated) in [
+            (4000, 6000, 6000, false),
+            (16_000, 24_000, 24_000, true),
+            (2000, 3000, 6000, true),
+        ] {
+            let cluster = Cluster::default().with_host(1, |it| (it.lease_ms, it.failover_ms) = (lease_ms, failover_ms));
+            let (view, host) = (&cluster.view, &cluster.view.hosts[&host_id(1)]);
+            assert_eq!(fence_timeout_ms(&view.timings(), host), timeout_ms);
+            assert_eq!(super::lease_ms(view, host), lease_ms);
+            assert_eq!(has_outdated_terms(view, host), is_outdated);
+        }
+        assert_eq!(fence_timeout_ms(&Timings::default(), &HostView::default()), 6000);
+    }
+
+    #[test]
+    fn a_guard_that_may_be_late_is_told_to_be_early() {
+        let deadlines = |lease_ms, failover_ms| {
+            let terms = LeaseTerms { lease_ms, failover_ms };
+            [true, false].map(|is_timely| terms.deadline_ms(is_timely))
+        };
+        assert_eq!(deadlines(4000, 6000), [4000, 3000]);
+        assert_eq!(deadlines(4000, 5000), [4000, 2000]);
+        assert_eq!(deadlines(4000, 7000), [4000, 4000]);
+        assert_eq!(deadlines(20_000, 25_000), [20_000, 18_000]);
+    }
+}

@@ -8,8 +8,9 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{Decision, Epoch, Heartbeat, HostId, Nic, Operation, OperationState, Requester, VmId, VmRecord};
+use plasmavmc_types::{Decision, Epoch, HostId, Nic, Operation, OperationState, Requester, VmId, VmRecord};
 
+use crate::quorum::VoterSetId;
 use crate::stored::{DecisionId, Entry, Key};
 use crate::view::{ClusterView, Stored, VmView, revision_of};
 
@@ -25,8 +26,8 @@ pub struct Transaction {
     pub expects: BTreeMap<Key, u64>,
     pub puts: Vec<Entry>,
     pub deletes: Vec<Key>,
-    /// A heartbeat of an open session. The stored heartbeat must be an earlier one, whatever its revision.
-    pub heartbeat: Option<(HostId, Heartbeat)>,
+    /// The set of voters that must be the store's.
+    pub voters: Option<VoterSetId>,
     /// Written in the same transaction, under an id that the writer makes unique.
     pub decision: Option<Decision>,
 }
@@ -119,8 +120,9 @@ impl Transaction {
         self
     }
 
-    pub fn heartbeat(mut self, host: HostId, heartbeat: Heartbeat) -> Self {
-        self.heartbeat = Some((host, heartbeat));
+    /// Nothing is written if the voters of the store have changed since they were this set.
+    pub(crate) fn expect_voters(mut self, voters: VoterSetId) -> Self {
+        self.voters = Some(voters);
         self
     }
 
@@ -204,13 +206,13 @@ impl Transaction {
     }
 
     /// The keys that it writes or deletes without comparing them. The name, the number, the addresses and the exposed
-    /// ports of a VM belong to it as long as its record exists, and the heartbeat of a host as long as its session
-    /// exists, so comparing the record or the session is enough to delete them. Decisions are never changed.
+    /// ports of a VM belong to it as long as its record exists, and the heartbeat and the closing of a host as long as its
+    /// session exists, so comparing the record or the session is enough to delete them. Decisions are never changed.
     pub fn unguarded_keys(&self) -> Vec<Key> {
         let compares_record = self.expects.keys().any(|key| matches!(key, Key::VmRecord(_)));
         let is_free_to_delete = |key: &Key| match key {
             Key::Name(_) | Key::Number(_) | Key::Address(_) | Key::ExposedPort(_) => compares_record,
-            Key::Heartbeat(host) => self.expects.contains_key(&Key::Session(*host)),
+            Key::Heartbeat(host) | Key::Closing(host) => self.expects.contains_key(&Key::Session(*host)),
             Key::Decision(_) => true,
             _ => false,
         };
@@ -220,14 +222,10 @@ impl Transaction {
         written
     }
 
-    /// Whether everything that it expects holds in a view.
+    /// Whether all keys are as it expects them. A view does not show the voters.
     pub fn preconditions_hold(&self, view: &ClusterView) -> bool {
         let mut expects = self.expects.iter();
-        let is_later = |(host, heartbeat): &(HostId, Heartbeat)| {
-            let stored = view.hosts.get(host).and_then(|host| host.heartbeat.as_ref());
-            stored.is_some_and(|stored| stored.value.sequence < heartbeat.sequence)
-        };
-        expects.all(|(key, revision)| view.revision_of(key) == *revision) && self.heartbeat.iter().all(is_later)
+        expects.all(|(key, revision)| view.revision_of(key) == *revision)
     }
 
     /// Returns the outcome of this transaction, from a view that was read after it was sent.
@@ -264,11 +262,7 @@ impl Transaction {
             };
             Entry::Decision(id, decision.clone())
         });
-        let heartbeat = self
-            .heartbeat
-            .iter()
-            .map(|(host, heartbeat)| Entry::Heartbeat(*host, heartbeat.clone()));
-        for entry in self.puts.iter().cloned().chain(heartbeat).chain(decision) {
+        for entry in self.puts.iter().cloned().chain(decision) {
             view.put(entry, revision);
         }
         view.revision = revision;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Device, DeviceReport, DiskCopy, DiskMove,
-    DiskMovePhase, Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest,
+    BackupPlan, BackupTarget, BridgeName, Closing, Decision, Departure, DesiredPower, Device, DeviceReport, DiskCopy,
+    DiskMove, DiskMovePhase, Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest,
     ImageName, InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, Nic, NicNetwork,
     ObservedState, Operation, OperationId, Placement, PoolCapabilities, PoolName, PoolStamps, PortReport,
     ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber,
@@ -17,6 +17,7 @@ use plasmavmc_types::{
 
 use crate::audit::AuditRecord;
 use crate::certificate_record::CertificateRecord;
+use crate::quorum::VoterReports;
 use crate::values::{
     Alerts, CephClient, ClusterConfig, DecisionId, DeletedVm, DroppedImage, JoinTokenRecord, KeptDisks, Login,
     OidcConfig, PoolRecord, RemoteStorage, RequestRecord, SingletonId, User,
@@ -171,6 +172,7 @@ impl VmView {
 pub struct HostView {
     pub record: Option<Stored<HostRecord>>,
     pub session: Option<Stored<Session>>,
+    pub closing: Option<Stored<Closing>>,
     pub heartbeat: Option<Stored<Heartbeat>>,
 }
 
@@ -495,32 +497,36 @@ impl ClusterView {
     }
 }
 
-/// How long ago each host's last heartbeat arrived, in milliseconds by the reader's own clock. A host is missing if it
-/// has sent no heartbeat since this reader started.
+/// What one server knows about the contact of the hosts, in milliseconds by its own clock.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HeartbeatAges {
+    /// How long ago each host was last heard. If that was before the reader's start, the time since then.
     pub age_ms: BTreeMap<HostId, u64>,
     /// How long the reader has been the leader; `None`: it is not.
     pub leading_for_ms: Option<u64>,
-    pub contact: ObserverConnectivity,
-}
-
-/// The reader's own connectivity: the silence of a host proves nothing while the reader receives nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ObserverConnectivity {
-    /// How long ago a majority confirmed that the reader leads; `None`: never.
-    pub quorum_age_ms: Option<u64>,
-    /// How long commits have arrived without a gap of more than two heartbeats.
-    pub gapless_for_ms: u64,
-    /// How long the reader has been receiving all commits live. For a host without a heartbeat since then, this is only
-    /// a lower bound on its silence.
+    /// How long ago the reader has started.
     pub listening_for_ms: u64,
-    /// The lowest revision since which a running member process, the reader itself or another one, has received
-    /// commits. Everything above it was committed while that process ran. `None`: unknown.
-    pub listening_since_revision: Option<u64>,
+    pub voters: VoterReports,
 }
 
 impl HeartbeatAges {
+    /// `written_ms` says how long ago the view got the heartbeat of each host. That counts as hearing it, too, so a host
+    /// is online from the moment at which the view shows its session.
+    pub fn new(written_ms: BTreeMap<HostId, u64>, voters: VoterReports, listening_for_ms: u64) -> Self {
+        let mut age_ms = written_ms;
+        for (host, age_ms) in &mut age_ms {
+            if let Some(heard_ms) = voters.heard_ms.get(host) {
+                *age_ms = (*age_ms).min(*heard_ms);
+            }
+        }
+        Self {
+            age_ms,
+            leading_for_ms: None,
+            listening_for_ms,
+            voters,
+        }
+    }
+
     /// How many heartbeats may be missed before a host is suspect.
     const MAX_MISSED_HEARTBEATS: u64 = 2;
 
@@ -542,7 +548,7 @@ impl HeartbeatAges {
 
     /// For how long a host has been silent at least.
     pub fn silent_ms(&self, host: HostId) -> u64 {
-        self.age_ms.get(&host).copied().unwrap_or(self.contact.listening_for_ms)
+        self.age_ms.get(&host).copied().unwrap_or(self.listening_for_ms)
     }
 
     /// Whether the reader became the leader so recently that healthy hosts may not have sent a heartbeat since.

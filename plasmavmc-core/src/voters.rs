@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{HostMode, HostRecord};
 
-use crate::view::ClusterView;
+use crate::view::{ClusterView, HeartbeatAges};
 
 /// A voter that has been behind this long is replaced. A restart of its server takes less.
 pub const REPLACE_VOTER_AFTER_MS: u64 = 30_000;
@@ -43,6 +43,19 @@ pub fn zone_warning(view: &ClusterView, voters: &[&str]) -> Option<String> {
         let (lost, all) = (count(zone), voters.len());
         format!("zone {zone} has {lost} of the {all} voters, so its failure ends the quorum: add a host or a witness in a third zone")
     })
+}
+
+/// Whether a host may be about to be fenced. New voters would wait a whole failover timeout before they let that happen.
+pub fn is_any_host_overdue(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> bool {
+    // Without a quorum that answers, no host is fenced, and only other voters can help.
+    if heartbeat_ages.voters.gapless_for_ms.is_none() {
+        return false;
+    }
+    let mut open = view
+        .hosts
+        .keys()
+        .filter(|host| view.open_session_epoch(**host).is_some());
+    open.any(|host| heartbeat_ages.is_late(*host, &view.timings()))
 }
 
 /// The members that should vote. The current voters stay unless others are better.

@@ -14,7 +14,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_guard::client::{CallError, Client, EnsureError, GuardEvents, ensure_running};
+use plasmavmc_guard::client::{CallError, Client, ConnectError, EnsureError, GuardEvents, ensure_running};
 use plasmavmc_guard::wire::socket;
 use plasmavmc_guard::wire::{ChildInfo, ChildKey, ChildPhase, ExitReason, GuardRefusal, Lease, SpawnRequest};
 use plasmavmc_types::Epoch;
@@ -102,6 +102,11 @@ impl GuardClient {
     /// already stopped all leased processes.
     pub fn is_guard_gone(&self) -> bool {
         matches!(socket::connect(&self.directory), Err(Errno::CONNREFUSED | Errno::NOENT))
+    }
+
+    /// Opens one more connection to the guard that runs now.
+    pub fn connect(&self) -> Result<Client, ConnectError> {
+        Client::connect(&self.directory)
     }
 
     /// The PID of the guard, if one runs.

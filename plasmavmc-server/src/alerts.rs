@@ -1,5 +1,5 @@
 //! Sends alerts. The leader sends them and stores which it has sent, so that the next leader does not repeat them.
-//! Without a quorum there is no leader, and each server reports the quorum loss itself.
+//! While the store has no quorum or commits nothing, each server reports that itself.
 //!
 //! A message is sent before it is stored. So it may arrive twice.
 
@@ -85,24 +85,26 @@ impl Alerter {
     }
 
     async fn send_alerts(&self) {
-        let (mut had_quorum, mut reported_cut_off) = (Instant::now(), false);
+        let (mut worked_at, mut reported_outage) = (Instant::now(), false);
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.settings().is_none() {
-                had_quorum = Instant::now();
+                worked_at = Instant::now();
                 continue;
             }
             let has_quorum = self.try_sync_cache().await;
             self.member.health.record_quorum(has_quorum);
-            if has_quorum {
-                had_quorum = Instant::now();
+            // Reads are answered also while the disks of a quorum hang.
+            let store_works = has_quorum && health::is_committing(&self.member, RESPONSE_TIMEOUT).await;
+            if store_works {
+                worked_at = Instant::now();
             }
             let Some(settings) = self.settings() else { continue };
-            let is_cut_off = had_quorum.elapsed() > QUORUM_LOSS_THRESHOLD;
-            if is_cut_off != reported_cut_off && self.notify_quorum_change(&settings.value, !is_cut_off).await {
-                reported_cut_off = is_cut_off;
+            let is_outage = worked_at.elapsed() > QUORUM_LOSS_THRESHOLD;
+            if is_outage != reported_outage && self.notify_quorum_change(&settings.value, !is_outage).await {
+                reported_outage = is_outage;
             }
-            if has_quorum && *self.leadership.borrow() {
+            if store_works && *self.leadership.borrow() {
                 self.run_leader_pass(&settings).await;
             }
         }
@@ -182,7 +184,9 @@ impl Alerter {
     /// Returns whether the message has arrived.
     async fn notify_quorum_change(&self, settings: &Alerts, is_resolved: bool) -> bool {
         let name = self.host_name();
-        let text = vec![format!("host {name} cannot reach a majority of the cluster")];
+        let text = vec![format!(
+            "host {name} cannot reach a majority of the cluster, or their disks hang: no change and no failover is possible"
+        )];
         let (begun, over) = if is_resolved {
             (Vec::new(), text)
         } else {

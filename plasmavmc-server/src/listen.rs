@@ -1,9 +1,10 @@
 //! Binds the addresses of the server, also if a confined process has taken one while the server was down.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 
 use chainfire::transport::{self, BindError};
+use plasmavmc_host::leases;
 use plasmavmc_net::holders::{SocketName, reclaim};
 use plasmavmc_types::local_socket_name;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
@@ -24,6 +25,16 @@ pub async fn bind_port(listen: &str) -> Result<TcpListener, BindError> {
         },
         other => other,
     })
+}
+
+/// The UDP port of the leases, at the address of the cluster port.
+pub async fn bind_lease_port(address: SocketAddr) -> io::Result<UdpSocket> {
+    match leases::bind(address) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+        other => return other,
+    }
+    let holders = reclaim_all(vec![SocketName::Udp(address)]).await;
+    leases::bind(address).map_err(|error| name_holders(error, &holders))
 }
 
 /// The abstract socket that belongs to the client port at this address.

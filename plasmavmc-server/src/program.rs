@@ -5,6 +5,7 @@
 use std::io;
 use std::io::Write;
 use std::process::ExitCode;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anstream::{AutoStream, ColorChoice};
@@ -12,6 +13,7 @@ use anyhow::Context;
 use plasmavmc_host::agent::instance::HostInstance;
 use plasmavmc_store::task;
 use plasmavmc_types::InstanceNonce;
+use rustix::mm::{MlockAllFlags, mlockall};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -70,6 +72,7 @@ fn start_runtime(builder: &mut Builder) -> anyhow::Result<Runtime> {
 
 fn run(config: Config) -> anyhow::Result<()> {
     plasmavmc_guard::limit_retained_memory();
+    keep_program_in_memory();
     let runtime = start_runtime(Builder::new_multi_thread().thread_name("plasmavmc"))?;
     let outcome = runtime.block_on(async {
         let stop = CancellationToken::new();
@@ -78,6 +81,14 @@ fn run(config: Config) -> anyhow::Result<()> {
     });
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     outcome
+}
+
+/// Pages of the program that were evicted would have to be read from a disk that may stand still, and the leases would wait
+/// for that. This keeps those that have been used. It comes before the threads, whose heaps have to shrink again.
+fn keep_program_in_memory() {
+    if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT) {
+        tracing::info!(%error, "cannot lock the program in memory: if memory is short, a slow disk may delay leases");
+    }
 }
 
 fn recover_cluster(config: &Config, flags: &RecoverFlags) -> anyhow::Result<()> {
@@ -130,8 +141,10 @@ impl<W: Write> Write for SingleLineWriter<W> {
     fn write(&mut self, message: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(message);
         let line = text.trim_end_matches('\n').replace('\r', "\\r").replace('\n', "\\n");
-        self.0.write_all((line + "\n").as_bytes())?;
-        Ok(message.len())
+        serve::LOG_WRITERS.fetch_add(1, Ordering::Relaxed);
+        let written = self.0.write_all((line + "\n").as_bytes());
+        serve::LOG_WRITERS.fetch_sub(1, Ordering::Relaxed);
+        written.map(|()| message.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

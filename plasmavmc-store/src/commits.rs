@@ -1,7 +1,7 @@
 //! A store wrapper that measures commit latency as callers see it.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,28 +9,22 @@ use chainfire::kv::{Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQu
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The weight of one commit in the average: one in this many.
-const EWMA_DIVISOR: u64 = 16;
+/// An idle host commits only twice a minute, so few commits count.
+const RECENT_COMMITS: usize = 5;
 
-/// How long recent commits took. Every host commits at least its heartbeats each second.
+/// How long recent commits took.
 #[derive(Debug, Default)]
 pub struct CommitLatency {
-    average_us: AtomicU64,
+    recent: Mutex<VecDeque<Duration>>,
     /// Why the last commit was refused, if the disk was full.
     disk_full_error: Mutex<Option<KvError>>,
 }
 
 impl CommitLatency {
     fn record(&self, took: Duration) {
-        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
-        let next = |average: u64| match average {
-            0 => took_us,
-            average => average - average / EWMA_DIVISOR + took_us / EWMA_DIVISOR,
-        };
-        // The closure always returns a value, so this cannot fail.
-        let _ = self
-            .average_us
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, |average| Some(next(average)));
+        let mut recent = self.recent.lock();
+        recent.push_front(took);
+        recent.truncate(RECENT_COMMITS);
     }
 
     /// Why nothing can be written although there is a quorum.
@@ -39,8 +33,11 @@ impl CommitLatency {
     }
 
     /// 0 until the first commit.
-    pub fn average_ms(&self) -> f64 {
-        self.average_us.load(Ordering::Relaxed) as f64 / 1000.0
+    pub fn median_ms(&self) -> f64 {
+        let mut recent = Vec::from(self.recent.lock().clone());
+        recent.sort();
+        let median = recent.get(recent.len().saturating_sub(1) / 2);
+        median.map_or(0.0, |took| took.as_secs_f64() * 1000.0)
     }
 }
 
@@ -91,6 +88,17 @@ mod tests {
 
     use super::*;
     use crate::link::FaultyLink;
+
+    #[test]
+    fn one_slow_commit_does_not_count_and_three_do() {
+        let latency = CommitLatency::default();
+        let after = |took_ms: u64| {
+            latency.record(Duration::from_millis(took_ms));
+            latency.median_ms()
+        };
+        let medians = [500, 500, 8000, 500, 500, 1000, 1000].map(after);
+        assert_eq!(medians, [500.0, 500.0, 500.0, 500.0, 500.0, 500.0, 1000.0]);
+    }
 
     #[tokio::test]
     async fn a_full_disk_is_known_until_there_is_room() {

@@ -298,7 +298,7 @@ impl RunningOperation {
         }
     }
 
-    /// Heartbeats change the view every second, so this also notices the deadline.
+    /// The view is looked at every second, so this also notices the deadline.
     async fn wait_for_interruption(&self) -> OperationError {
         let found = self.engine.store.wait_for(|view| match self.owned_record(view) {
             Err(lost) => Some(lost),

@@ -37,6 +37,7 @@ steps! {
     ORDER = "order": "A start, stop, deletion or similar request is stored.";
     CANCEL = "cancel": "The cancellation of an operation is stored.";
     PLACE = "place": "The controller places a VM on a host.";
+    CLOSING = "closing": "The controller stops the leases of an unreachable host.";
     FENCE = "fence": "The controller fences an unreachable host.";
     FAILOVER = "failover": "The controller fails over a VM from a fenced host.";
     FORGET = "forget": "The controller removes the records of a deleted VM.";
@@ -94,6 +95,7 @@ impl Failpoint {
 /// The step of a controller action. Garbage collection has none, since nothing needs what it deletes.
 pub fn for_control_action(kind: ControlActionKind) -> Option<Failpoint> {
     match kind {
+        ControlActionKind::Closing => Some(CLOSING),
         ControlActionKind::Fence => Some(FENCE),
         ControlActionKind::Failover => Some(FAILOVER),
         ControlActionKind::Place

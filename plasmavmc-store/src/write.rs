@@ -14,11 +14,11 @@
 use std::time::Duration;
 
 use chainfire::kv;
-use chainfire::kv::{Compare, Kv, KvError, Op, Relation, Revision, Txn};
+use chainfire::kv::{Compare, Kv, KvError, MembershipId, Op, Relation, Revision, Txn};
 use futures::future::BoxFuture;
+use plasmavmc_core::quorum::VoterSetId;
 use plasmavmc_core::stored::{DecisionId, Entry, Key};
 use plasmavmc_core::transaction::Transaction;
-use plasmavmc_types::HeartbeatSequence;
 
 /// The default deadline of a commit. It is longer than the store's own deadlines.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,7 +79,7 @@ fn build_txn(transaction: Transaction) -> Result<Txn, WriteError> {
         mut expects,
         mut puts,
         deletes,
-        heartbeat,
+        voters,
         decision,
     } = transaction;
     if let Some(decision) = decision {
@@ -93,16 +93,7 @@ fn build_txn(transaction: Transaction) -> Result<Txn, WriteError> {
     }
     let is_as_seen =
         |(key, revision): (&Key, &Revision)| Compare::mod_revision(kv_key(key), Relation::Equal, *revision);
-    let mut compares: Vec<Compare> = expects.iter().map(is_as_seen).collect();
-    if let Some((host, heartbeat)) = heartbeat {
-        let key = kv_key(&Key::Heartbeat(host));
-        compares.push(Compare::value(
-            key,
-            Relation::Less,
-            heartbeat_prefix(heartbeat.sequence),
-        ));
-        puts.push(Entry::Heartbeat(host, heartbeat));
-    }
+    let compares: Vec<Compare> = expects.iter().map(is_as_seen).collect();
     let deletes = deletes.iter().map(|key| Op::Delete { key: kv_key(key) });
     let puts = puts.iter().map(|entry| Op::Put {
         key: kv_key(&entry.key()),
@@ -111,13 +102,9 @@ fn build_txn(transaction: Transaction) -> Result<Txn, WriteError> {
     Ok(Txn {
         compares,
         success: deletes.chain(puts).collect(),
-        ..Txn::default()
+        failure: Vec::new(),
+        membership: voters.map(|VoterSetId { term, leader, index }| MembershipId { term, leader, index }),
     })
-}
-
-/// The first bytes of a heartbeat. Those of earlier heartbeats compare as less.
-fn heartbeat_prefix(sequence: HeartbeatSequence) -> Vec<u8> {
-    format!("{{\"sequence\":\"{}\"", String::from(sequence)).into_bytes()
 }
 
 #[cfg(test)]

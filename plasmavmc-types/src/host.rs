@@ -270,24 +270,11 @@ impl Session {
     }
 }
 
-/// The number of a heartbeat within its session. It is stored with leading zeros and as the first field of the
-/// heartbeat, so that a store that compares bytes can detect a heartbeat that arrives late.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct HeartbeatSequence(pub u64);
-
-impl From<HeartbeatSequence> for String {
-    fn from(sequence: HeartbeatSequence) -> Self {
-        format!("{:020}", sequence.0)
-    }
-}
-
-impl TryFrom<String> for HeartbeatSequence {
-    type Error = std::num::ParseIntError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse().map(Self)
-    }
+/// Says that a session is about to end. A voter that has applied it grants that session no lease any more. It has a key of
+/// its own, because the writes of the host compare the revision of the session, and it may be taken back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Closing {
+    pub epoch: Epoch,
 }
 
 /// The resources that a host offers to VMs.
@@ -398,7 +385,7 @@ impl HostInfo {
     }
 }
 
-/// A heartbeat is written every second, so its size must be bounded.
+/// A heartbeat may be written every second, so its size must be bounded.
 const MAX_INFO_ENTRIES: usize = 64;
 const MAX_INFO_TEXT_BYTES: usize = 512;
 
@@ -440,22 +427,22 @@ impl HostInfo {
 /// The fields of a heartbeat, to be filled in freely and then checked by [`Heartbeat::new`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatFields {
-    pub sequence: HeartbeatSequence,
+    /// When it was sent, by the wall clock of its host.
+    pub at_ms: u64,
     pub epoch: Epoch,
     pub instance: InstanceNonce,
     pub boot_id: BootId,
-    /// How long after sending this heartbeat the host may let leased VMs execute.
+    /// How long after it has asked for a lease the host may let leased VMs execute.
     pub lease_ms: u64,
-    /// How long after receiving this heartbeat the controller must not fence the host, even if the cluster's timings
-    /// have changed since.
+    /// How long the host must be silent before it is fenced, even if the cluster's timings have changed since. It asks
+    /// for no lease with a longer time than this.
     pub failover_ms: u64,
     pub capacity: HostCapacity,
     pub usage: Usage,
     pub facts: HostInfo,
 }
 
-/// A checked heartbeat. It says that the host is alive, and that the host freezes its leased VMs if the heartbeat is
-/// not acknowledged in time.
+/// A checked heartbeat: what a host has, and the terms of its leases. It is written when that changes, and twice a minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "HeartbeatFields", into = "HeartbeatFields")]
 pub struct Heartbeat(HeartbeatFields);
@@ -463,15 +450,6 @@ pub struct Heartbeat(HeartbeatFields);
 checked_fields!(Heartbeat(HeartbeatFields));
 
 impl Heartbeat {
-    /// Whether it says nothing that the previous one did not, except that the host is still alive.
-    pub fn only_renews(&self, previous: &Self) -> bool {
-        let renewed = HeartbeatFields {
-            sequence: self.sequence,
-            ..previous.0.clone()
-        };
-        self.0 == renewed
-    }
-
     pub fn new(fields: HeartbeatFields) -> Result<Self, ValidationError> {
         let mut checks = Validator::new("heartbeat");
         checks.require(fields.epoch >= Epoch::FIRST, "epoch", || {

@@ -58,8 +58,8 @@ pub use environments::{CompletedScript, Environment, EnvironmentObject};
 pub use file_names::{FileKind, FileName, is_file_of_vm, is_tag, staging_tag};
 pub use guests::ReportedGuestInfo;
 pub use host::{
-    CpuCapabilities, Departure, DeparturePolicy, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostInfo,
-    HostMode, HostRecord, PoolInfo, Session, SessionState, Usage,
+    Closing, CpuCapabilities, Departure, DeparturePolicy, Heartbeat, HeartbeatFields, HostCapacity, HostInfo, HostMode,
+    HostRecord, PoolInfo, Session, SessionState, Usage,
 };
 pub use ids::{
     AttemptId, BootId, ClusterId, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId,

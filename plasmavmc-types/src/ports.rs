@@ -11,14 +11,16 @@ use crate::HostId;
 pub const REPLICA_PORTS: RangeInclusive<u16> = 61000..=61255;
 /// The UDP port of the tunnels of private networks.
 pub const VXLAN_PORT: u16 = 4789;
-/// The UDP port of encrypted networks. It is the number of the servers' TCP port, which no VM can expose.
-pub const WIREGUARD_PORT: u16 = 50052;
+/// The UDP port of encrypted networks. It is the number of the TCP port for clients, which no VM can expose.
+pub const WIREGUARD_PORT: u16 = 50051;
 
 /// What a host needs a port of another host for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PortPurpose {
     Cluster,
+    /// The UDP port of a voter, which has the number of its cluster port.
+    Leases,
     Replicas,
     PrivateNetworks,
     EncryptedNetworks,

@@ -15,11 +15,11 @@ const MIN_MARGIN_MS: u64 = 1000;
 /// The fields, to be filled in freely and then checked by [`Timings::new`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimingsFields {
-    /// Time between two heartbeats of a host.
+    /// Time between two renewals of a lease.
     pub heartbeat_ms: u64,
-    /// A host freezes its leased VMs this long after it sent its last heartbeat that was acknowledged.
+    /// A host freezes its leased VMs this long after it sent the last renewal that was granted.
     pub freeze_after_ms: u64,
-    /// The controller fences a host this long after its last heartbeat.
+    /// The controller fences a host this long after its last renewal.
     pub failover_after_ms: u64,
 }
 

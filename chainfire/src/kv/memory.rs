@@ -176,10 +176,9 @@ impl History {
     }
 
     fn apply_txn(&mut self, txn: &Txn) -> TxnResult {
-        let succeeded = txn
-            .compares
-            .iter()
-            .all(|compare| compare.holds(self.row_at(&compare.key, self.revision)));
+        let holds = |compare: &super::Compare| compare.holds(self.row_at(&compare.key, self.revision));
+        let is_same_membership = txn.membership.is_none_or(|id| id == super::MembershipId::default());
+        let succeeded = is_same_membership && txn.compares.iter().all(holds);
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let mut draft = TxnOverlay {
             history: self,

@@ -26,8 +26,8 @@ use futures::stream::BoxStream;
 pub use error::KvError;
 pub use limits::KvLimits;
 pub use model::{
-    Compare, CompareTarget, Consistency, Event, EventKind, GetResult, Key, KeyValue, Op, OpResult, RangePage,
-    RangeQuery, Relation, Revision, Txn, TxnResult, Value, WatchBatch, prefix_end,
+    Compare, CompareTarget, Consistency, Event, EventKind, GetResult, Key, KeyValue, MembershipId, Op, OpResult,
+    RangePage, RangeQuery, Relation, Revision, Txn, TxnResult, Value, WatchBatch, prefix_end,
 };
 
 /// The changes of one watch, in order. Ends with an error, or with `None` when the store shuts down.

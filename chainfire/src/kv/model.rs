@@ -192,6 +192,17 @@ pub struct Txn {
     pub compares: Vec<Compare>,
     pub success: Vec<Op>,
     pub failure: Vec<Op>,
+    /// One more condition: the last membership before this transaction is this one. Only for a program that embeds a
+    /// member.
+    pub membership: Option<MembershipId>,
+}
+
+/// The entry of the log that has made a membership. A store without members has the default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MembershipId {
+    pub term: u64,
+    pub leader: u64,
+    pub index: u64,
 }
 
 impl Txn {

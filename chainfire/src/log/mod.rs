@@ -28,6 +28,7 @@ mod directory;
 mod error;
 mod faults;
 mod flush;
+mod membership;
 mod open;
 mod payload;
 mod store;
@@ -37,6 +38,7 @@ mod writer;
 
 pub use directory::FORMAT_VERSION;
 pub use error::{LogFailure, LogFailureKind, OpenError, RollbackEvidence};
+pub use membership::{LoggedMembership, MembershipTail};
 pub use open::LogOptions;
 pub use payload::MAX_ENTRY_BYTES;
 pub use store::LogStore;

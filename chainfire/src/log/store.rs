@@ -3,7 +3,7 @@
 use std::fmt::{self, Debug};
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
@@ -12,6 +12,7 @@ use raft_log::api::raft_log_writer::RaftLogWriter;
 
 use super::error::{LogFailure, LogFailureKind, OpenError};
 use super::flush::SyncWaiter;
+use super::membership::MembershipTail;
 use super::open::{self, LogOptions};
 use super::payload::{MAX_ENTRY_BYTES, StoredLogId, StoredPayload, StoredVote};
 use super::sync_gate::SyncGate;
@@ -32,6 +33,7 @@ struct LogHandle {
     writer: Arc<LogWriter>,
     known_committed: Mutex<Option<LogId>>,
     gate: SyncGate,
+    membership: OnceLock<MembershipTail>,
 }
 
 impl Drop for LogHandle {
@@ -57,6 +59,7 @@ impl LogStore {
                 writer,
                 known_committed: Mutex::new(None),
                 gate: SyncGate::default(),
+                membership: OnceLock::new(),
             }),
         })
     }
@@ -75,6 +78,15 @@ impl LogStore {
     /// Records the position of a snapshot as committed, even if the log has not stored that.
     pub fn set_known_committed(&self, at: Option<LogId>) {
         *self.handle.known_committed.lock() = at;
+    }
+
+    /// From now on, the tail is told of each change before that is acknowledged.
+    pub fn follow_membership(&self, tail: MembershipTail) {
+        self.handle.membership.get_or_init(|| tail);
+    }
+
+    pub fn membership_tail(&self) -> Option<&MembershipTail> {
+        self.handle.membership.get()
     }
 
     /// The gate for tasks that must not be ahead of this log's disk.
@@ -111,6 +123,9 @@ impl LogStore {
         let mut total_bytes = 0;
         let mut prepared = Vec::with_capacity(entries.size_hint().0);
         for entry in entries.filter(|entry| purged.is_none_or(|purged| entry.log_id.index > purged.index)) {
+            if let Some(tail) = self.membership_tail() {
+                tail.on_append(&entry);
+            }
             let payload = StoredPayload::from(&entry.payload);
             let bytes = payload.body_bytes();
             total_bytes += bytes;
@@ -257,6 +272,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let index = kept.map_or(0, |kept| kept.index + 1);
         if last.is_none_or(|last| last.index < index) {
             return Ok(());
+        }
+        if let Some(tail) = self.membership_tail() {
+            tail.on_truncate(kept);
         }
         // A flush in progress would raise the watermark again, so it must end first.
         self.writer().submit_and_sync(|_| Ok(())).await?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -15,7 +16,7 @@ use super::identity::MemberIdentity;
 use super::{NodeOptions, StartError};
 use crate::disk::{self, DiskMonitor};
 use crate::kv::KvError;
-use crate::log::{LogFailureKind, LogOptions, LogStore};
+use crate::log::{LogFailureKind, LogOptions, LogStore, LoggedMembership, MembershipTail};
 use crate::metrics::Metrics;
 use crate::raft::Raft;
 use crate::raft::contact::LeaderContact;
@@ -79,6 +80,7 @@ impl Member {
         options: &NodeOptions,
         metrics: &Arc<Metrics>,
         disk: Arc<DiskMonitor>,
+        membership: watch::Sender<LoggedMembership>,
     ) -> Result<Self, StartError> {
         let (log, opened) = open_storage(directory, options, metrics, &disk).await?;
         let repair_reason = match opened.report {
@@ -100,6 +102,7 @@ impl Member {
             append_timeout: options.timing.lease,
         };
         let raft = start_raft(identity.member_id, options, network, &log, opened.machine).await?;
+        follow_membership(&raft, &log, &identity, membership).await?;
         let stop = CancellationToken::new();
         let proposer = Proposer {
             id: identity.member_id,
@@ -379,6 +382,25 @@ async fn start_raft(
         .map_err(|fatal| StartError::Raft {
             reason: fatal.to_string(),
         })
+}
+
+/// Nothing changes the membership before the member serves.
+async fn follow_membership(
+    raft: &Raft,
+    log: &LogStore,
+    identity: &MemberIdentity,
+    published: watch::Sender<LoggedMembership>,
+) -> Result<(), StartError> {
+    let read = raft.with_raft_state(|state| {
+        let memberships = &state.membership_state;
+        [memberships.committed(), memberships.effective()].map(|it| it.as_ref().clone())
+    });
+    let memberships = read.await.map_err(|fatal| StartError::Raft {
+        reason: fatal.to_string(),
+    })?;
+    let identity = (identity.cluster_id.clone(), identity.member_id);
+    log.follow_membership(MembershipTail::new(identity, memberships, published));
+    Ok(())
 }
 
 async fn open_storage(

@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::claim::DirectoryLock;
 use crate::kv::{KvError, KvLimits};
+use crate::log::LoggedMembership;
 use crate::metrics::Metrics;
 use crate::raft::timing::RaftTiming;
 use crate::types::MemberId;
@@ -87,6 +88,7 @@ struct NodeInner {
     replication: tokio::runtime::Handle,
     phase: watch::Sender<NodePhase>,
     timing_scale: watch::Sender<u32>,
+    membership: watch::Sender<LoggedMembership>,
     stop: CancellationToken,
     supervisor: Mutex<Option<tokio::task::JoinHandle<()>>>,
     /// Locks the directory while this node uses it.
@@ -148,6 +150,11 @@ impl Node {
 
     pub fn phase(&self) -> watch::Receiver<NodePhase> {
         self.inner.phase.subscribe()
+    }
+
+    /// It changes before the member acknowledges the change, and stays while the member is down.
+    pub fn logged_membership(&self) -> watch::Receiver<LoggedMembership> {
+        self.inner.membership.subscribe()
     }
 
     /// The key-value store, accessed through this member.

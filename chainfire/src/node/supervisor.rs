@@ -15,7 +15,7 @@ use super::member::{Member, MemberFailure};
 use super::{Node, NodeInner, NodeOptions, NodePhase, StartMode, join};
 use crate::disk::DiskMonitor;
 use crate::kv::KvError;
-use crate::log::OpenError;
+use crate::log::{LoggedMembership, OpenError};
 use crate::metrics::Metrics;
 use crate::raft::timing::RaftTiming;
 use crate::state::StateError;
@@ -110,6 +110,7 @@ struct Supervisor {
     disk: Arc<DiskMonitor>,
     phase: watch::Sender<NodePhase>,
     timing_scale: watch::Sender<u32>,
+    membership: watch::Sender<LoggedMembership>,
     stop: CancellationToken,
 }
 
@@ -135,7 +136,9 @@ pub async fn start(
         .ok()
         .flatten();
     let timing_scale = watch::Sender::new(kept.unwrap_or(1).max(1));
+    let membership = watch::Sender::default();
     let supervisor = Supervisor {
+        membership: membership.clone(),
         timing_scale: timing_scale.clone(),
         disk: Arc::new(DiskMonitor::new(&options.directory, options.disk_reserve_bytes)),
         directory,
@@ -164,6 +167,7 @@ pub async fn start(
             replication: runtime,
             phase,
             timing_scale,
+            membership,
             stop,
             supervisor: Mutex::new(Some(task)),
             lock: Mutex::new(Some(lock)),
@@ -221,6 +225,7 @@ impl Supervisor {
             &options,
             &self.metrics,
             Arc::clone(&self.disk),
+            self.membership.clone(),
         )
         .await?;
         Ok(Arc::new(member))

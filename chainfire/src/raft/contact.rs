@@ -1,6 +1,6 @@
 //! Tracks the last leader contact and granted pre-votes. Elections and pre-votes depend on this.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ pub struct LeaderContact {
     /// The last tick of the controller, the program that acts on this member's leadership. `None`: there is no
     /// controller.
     controller_tick: Mutex<Option<Instant>>,
+    is_controller_cut_off: AtomicBool,
 }
 
 /// Increments a counter until it is dropped.
@@ -51,6 +52,7 @@ impl Default for LeaderContact {
             campaigning: AtomicUsize::new(0),
             stepping_down: AtomicUsize::new(0),
             controller_tick: Mutex::new(None),
+            is_controller_cut_off: AtomicBool::new(false),
         }
     }
 }
@@ -71,6 +73,15 @@ impl LeaderContact {
         self.controller_tick
             .lock()
             .is_some_and(|last| last.elapsed() > STALL_TIMEOUT)
+    }
+
+    /// Records whether the controller lacks a contact with the other members that it needs beside the store.
+    pub fn set_controller_cut_off(&self, is_cut_off: bool) {
+        self.is_controller_cut_off.store(is_cut_off, Ordering::Relaxed);
+    }
+
+    pub fn is_controller_cut_off(&self) -> bool {
+        self.is_controller_cut_off.load(Ordering::Relaxed)
     }
 
     /// Records a granted pre-vote. This member does not campaign for `span`.

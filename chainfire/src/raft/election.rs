@@ -209,41 +209,66 @@ impl ElectionDriver {
         self.raft.runtime_config().heartbeat(true);
         let unfit = self.fitness.unfit_reason();
         let is_stuck = stuck_for >= self.timing.lease * STUCK_LEASES;
-        let is_only_slow = unfit == Some(Unfit::DiskSlow) && !is_stuck;
-        if alone || (quorum_responds && unfit.is_none() && !is_stuck) {
+        // Writes can wait for a disk that hesitates.
+        let must_give_way = is_stuck || unfit.is_some_and(|it| it != Unfit::DiskHesitates);
+        if alone || (quorum_responds && !must_give_way) {
             tokio::time::sleep(POLL_INTERVAL).await;
         } else if !quorum_responds {
-            self.step_down("the leader cannot reach a quorum").await;
-        } else if self.has_successor(state, is_only_slow).await {
+            self.step_down("the leader cannot reach a quorum", self.wait_for_quorum(state))
+                .await;
+        } else if self.has_successor(state, unfit).await {
             let why = unfit.map_or_else(|| "the writes of the leader do not end".to_owned(), |it| it.to_string());
-            self.step_down(&why).await;
+            self.step_down(&why, tokio::time::sleep(self.timing.lease * 3)).await;
         } else {
             tokio::time::sleep(self.timing.lease).await;
         }
     }
 
-    async fn step_down(&self, why: &str) {
+    /// Stays silent, so that the others can elect a leader, until they have or `resume` ends.
+    async fn step_down(&self, why: &str, resume: impl Future<Output = ()>) {
         tracing::warn!(why, "stepping down as leader");
         self.metrics.step_downs.inc();
         self.raft.runtime_config().heartbeat(false);
         let silent = self.contact.begin_step_down();
-        // Give the others time to elect a leader, then try to reach them again.
-        let deposed = wait_for_status(&self.raft, |metrics| metrics.state != ServerState::Leader);
-        let _ = tokio::time::timeout(self.timing.lease * 3, deposed).await;
+        tokio::select! {
+            _ = wait_for_status(&self.raft, |metrics| metrics.state != ServerState::Leader) => {}
+            () = resume => {}
+        }
         drop(silent);
         self.raft.runtime_config().heartbeat(true);
         let _ = self.raft.trigger().heartbeat().await;
         tokio::time::sleep(self.timing.lease).await;
     }
 
-    /// Whether another voter responds and is fit to lead. A disk that is only slow delays every commit that needs it,
-    /// whoever leads. So an election, which stops all writes, then helps only if the fit voters are a quorum by themselves.
-    async fn has_successor(&self, state: &ElectionState, is_only_slow: bool) -> bool {
+    /// Returns when a quorum answers again. These calls keep nobody from electing another leader.
+    async fn wait_for_quorum(&self, state: &ElectionState) {
+        loop {
+            let mut replies = self.request_pre_votes(state, None);
+            let mut answering = vec![self.id];
+            while let Some((id, answer)) = replies.next().await {
+                // The others are electing a leader, or have one. If that does not depose this one, the answer to its
+                // next heartbeat will.
+                if answer.as_ref().is_ok_and(|reply| reply.term > state.term) {
+                    return tokio::time::sleep(self.timing.lease * 3).await;
+                }
+                answering.extend(answer.ok().map(|_| id));
+                if has_quorum(&state.membership, &answering) {
+                    return;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether another voter responds and is fit to lead. A slow disk delays every commit that needs it, whoever leads.
+    /// So an election, which stops all writes, then helps only if the fit voters are a quorum by themselves.
+    async fn has_successor(&self, state: &ElectionState, unfit: Option<Unfit>) -> bool {
+        let needs_fit_quorum = matches!(unfit, Some(Unfit::DiskHesitates | Unfit::DiskSlow));
         let (mut replies, mut fit) = (self.request_pre_votes(state, None), Vec::new());
         while let Some((id, answer)) = replies.next().await {
             if answer.is_ok_and(|reply| !reply.is_unfit) {
                 fit.push(id);
-                if !is_only_slow || has_quorum(&state.membership, &fit) {
+                if !needs_fit_quorum || has_quorum(&state.membership, &fit) {
                     return true;
                 }
             }

@@ -7,8 +7,7 @@ use super::timing::RaftTiming;
 use crate::disk::DiskMonitor;
 use crate::log::SyncGate;
 
-/// A leader answers no write before its own disk has it. It gives way after this many of its leases, which leaves
-/// time for an election before the leases of the hosts end.
+/// A member whose sync has taken this many leases lets the others campaign first.
 const SLOW_SYNC_LEASES: u32 = 2;
 
 /// Why another member should lead.
@@ -16,10 +15,15 @@ const SLOW_SYNC_LEASES: u32 = 2;
 pub enum Unfit {
     #[error("the disk of the store is full")]
     DiskFull,
-    #[error("the disk of the store is slow or hangs")]
+    #[error("the disk of the store is slow")]
     DiskSlow,
+    /// One sync takes long.
+    #[error("the disk of the store hangs")]
+    DiskHesitates,
     #[error("the controller is stalled")]
     ControllerStalled,
+    #[error("the voters do not answer the controller")]
+    ControllerCutOff,
 }
 
 /// What a member knows about its own health.
@@ -37,9 +41,13 @@ impl Fitness {
             Some(Unfit::DiskFull)
         } else if self.contact.is_stalled() {
             Some(Unfit::ControllerStalled)
+        } else if self.contact.is_controller_cut_off() {
+            Some(Unfit::ControllerCutOff)
+        } else if self.disk.is_slow() {
+            Some(Unfit::DiskSlow)
         } else {
             let waits = self.gate.waited_for_sync() >= self.timing.lease * SLOW_SYNC_LEASES;
-            (waits || self.disk.is_slow()).then_some(Unfit::DiskSlow)
+            waits.then_some(Unfit::DiskHesitates)
         }
     }
 }

@@ -200,6 +200,9 @@ impl raft_server::Raft for RaftService {
             .transpose()
             .map_err(malformed_status)?
             .unwrap_or_default();
+        if let Some(tail) = member.log().membership_tail() {
+            tail.on_snapshot(last_log_id, &last_membership);
+        }
         let snapshot = Snapshot {
             meta: SnapshotMeta {
                 last_log_id,

@@ -17,7 +17,7 @@ use super::boundary::{ClusterMeta, EntryBoundary};
 use super::row::Row;
 use super::window::HistoryWindow;
 use crate::kv::{Key, KvError, Op, OpResult, Revision, Txn, TxnResult, prefix_end};
-use crate::types::{CommandResult, LogId, StoredMembership};
+use crate::types::{CommandResult, LogId, StoredMembership, membership_id};
 use crate::{proto, wire};
 
 /// How many allocated member ids are remembered for retried requests.
@@ -137,7 +137,8 @@ struct TxnExecutor<'a> {
 }
 
 fn apply_txn(window: &mut HistoryWindow, tip: &mut EntryBoundary, txn: &Txn) -> Result<TxnResult, BaseError> {
-    let mut succeeded = true;
+    let membership = membership_id(&tip.settings.membership);
+    let mut succeeded = txn.membership.is_none_or(|expected| expected == membership);
     for compare in &txn.compares {
         let stored = window
             .get(&compare.key)?

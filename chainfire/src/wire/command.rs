@@ -13,6 +13,9 @@ pub fn txn_to_command(txn: Txn) -> proto::TxnCommand {
         compares: txn.compares.into_iter().map(compare_to_command).collect(),
         success: txn.success.into_iter().map(op_to_command).collect(),
         failure: txn.failure.into_iter().map(op_to_command).collect(),
+        membership: txn
+            .membership
+            .map(|id| crate::types::new_log_id(id.term, id.leader, id.index).into()),
     }
 }
 
@@ -22,6 +25,11 @@ pub fn txn_from_command(command: proto::TxnCommand) -> Result<Txn, KvError> {
         compares: convert_repeated("compares", command.compares, compare_from_command)?,
         success: convert_repeated("success", command.success, op_from_command)?,
         failure: convert_repeated("failure", command.failure, op_from_command)?,
+        membership: command.membership.map(|id| crate::kv::MembershipId {
+            term: id.term,
+            leader: id.leader,
+            index: id.index,
+        }),
     })
 }
 

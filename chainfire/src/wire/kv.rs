@@ -174,6 +174,7 @@ impl TryFrom<proto::TxnRequest> for Txn {
             compares: convert_repeated("compares", request.compares, Compare::try_from)?,
             success: convert_repeated("success", request.success, Op::try_from)?,
             failure: convert_repeated("failure", request.failure, Op::try_from)?,
+            membership: None,
         })
     }
 }

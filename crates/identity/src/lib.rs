@@ -11,6 +11,7 @@
 //! Must never: accept a server because of its name or address; show a key or a secret in a message or a log.
 
 mod authority;
+mod datagrams;
 mod invitation;
 mod keyring;
 mod public;
@@ -22,6 +23,7 @@ use std::io;
 use std::path::PathBuf;
 
 pub use authority::{Authority, Fingerprint};
+pub use datagrams::TAG_BYTES;
 pub use invitation::{Invitation, Secret};
 pub use keyring::{Keyring, LockedKeyring, remove_inactive_authorities};
 pub use public::{CertificateError, PublicCertificate, is_dns_name};

@@ -31,6 +31,7 @@ use rustls::{
 };
 
 use crate::authority::generate_key;
+use crate::datagrams::DatagramKeys;
 use crate::{Authority, Fingerprint, IdentityError, PublicCertificate};
 
 /// Names a host in its certificate.
@@ -99,6 +100,20 @@ impl HostTls {
         *self.trust.public.write().unwrap_or_else(PoisonError::into_inner) = certificate;
     }
 
+    /// Returns the [`TAG_BYTES`](crate::TAG_BYTES) bytes by which the other hosts know that a datagram is from one of them.
+    pub fn sign_datagram(&self, message: &[u8]) -> impl AsRef<[u8]> + use<> {
+        self.datagram_keys().sign(message)
+    }
+
+    pub fn verify_datagram(&self, message: &[u8], tag: &[u8]) -> bool {
+        self.datagram_keys().verify(message, tag)
+    }
+
+    fn datagram_keys(&self) -> Arc<DatagramKeys> {
+        let state = self.trust.state.read().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(&state.datagram_keys)
+    }
+
     /// From now on, new connections present a certificate of the first CA, and trust all given CAs.
     pub(crate) fn trust(
         &self,
@@ -133,6 +148,7 @@ struct TrustState {
     certificate: Arc<CertifiedKey>,
     authorities: Vec<Fingerprint>,
     client_verifier: Arc<dyn ClientCertVerifier>,
+    datagram_keys: Arc<DatagramKeys>,
 }
 
 impl TrustState {
@@ -146,6 +162,7 @@ impl TrustState {
         Ok(Self {
             certificate: Arc::new(own),
             authorities,
+            datagram_keys: Arc::new(DatagramKeys::new(active, others)?),
             client_verifier: WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build()?,
         })
     }

@@ -17,7 +17,7 @@ use rustix::net::sockopt::socket_acceptconn;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
 use socket2::{Domain, Socket, Type};
 
-use crate::socket_table;
+use crate::socket_table::{self, IPPROTO_TCP, IPPROTO_UDP};
 
 /// A QEMU frees its memory before its sockets.
 const EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
@@ -28,10 +28,11 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(20);
 /// The users who have created some sockets, by the inodes of these.
 type Creators = BTreeMap<u32, u32>;
 
-/// What a stream socket can be bound to.
+/// What a socket can be bound to.
 #[derive(Debug, Clone)]
 pub enum SocketName {
     Tcp(SocketAddr),
+    Udp(SocketAddr),
     /// With its leading zero byte.
     Abstract(String),
 }
@@ -40,7 +41,8 @@ impl SocketName {
     /// The sockets with this name that confined users have created. One that is closed has the inode 0.
     fn confined_creators(&self) -> Creators {
         let listed = match self {
-            Self::Tcp(ours) => socket_table::tcp(|theirs| overlap(*ours, theirs)),
+            Self::Tcp(ours) => socket_table::inet(IPPROTO_TCP, |theirs| overlap(*ours, theirs)),
+            Self::Udp(ours) => socket_table::inet(IPPROTO_UDP, |theirs| overlap(*ours, theirs)),
             Self::Abstract(name) => socket_table::unix(name.as_bytes()),
         };
         // Without the list, the next bind fails and says that its holder is unknown.
@@ -51,11 +53,17 @@ impl SocketName {
     }
 
     fn is_held_by(&self, socket: &Socket) -> bool {
-        let (Ok(local), Ok(Type::STREAM)) = (socket.local_addr(), socket.r#type()) else {
-            return false;
+        let kind = if matches!(self, Self::Udp(_)) {
+            Type::DGRAM
+        } else {
+            Type::STREAM
         };
+        if socket.r#type().ok() != Some(kind) {
+            return false;
+        }
+        let Ok(local) = socket.local_addr() else { return false };
         match self {
-            Self::Tcp(ours) => local.as_socket().is_some_and(|theirs| overlap(*ours, theirs)),
+            Self::Tcp(ours) | Self::Udp(ours) => local.as_socket().is_some_and(|theirs| overlap(*ours, theirs)),
             Self::Abstract(name) => local
                 .as_abstract_namespace()
                 .is_some_and(|theirs| name.as_bytes().strip_prefix(b"\0") == Some(theirs)),
@@ -108,7 +116,7 @@ pub fn can_find_hidden_sockets() -> bool {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from(([0, 0, 0, 0], 0)).into())?;
             let ours = socket.local_addr()?.as_socket();
-            Ok(!socket_table::tcp(|theirs| Some(theirs) == ours)?.is_empty())
+            Ok(!socket_table::inet(IPPROTO_TCP, |theirs| Some(theirs) == ours)?.is_empty())
         };
         probe().unwrap_or(false)
     });
@@ -156,7 +164,7 @@ fn reclaim_from(process: Process, name: &SocketName, unseen: &mut Creators) -> O
     let is_confined = CONFINED_IDS.contains(&process.uid);
     for socket in sockets(&process, unseen).filter(|socket| name.is_held_by(socket)) {
         holds = true;
-        if is_confined && (matches!(name, SocketName::Abstract(_)) || socket_acceptconn(&socket) == Ok(true)) {
+        if is_confined && (!matches!(name, SocketName::Tcp(_)) || socket_acceptconn(&socket) == Ok(true)) {
             is_hostile = true;
         } else if is_confined {
             // It may be an outgoing connection, which shares its port with this option. Otherwise the next bind fails.

@@ -9,7 +9,8 @@ const AF_UNIX: u8 = 1;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const AF_NETLINK: i32 = 16;
-const IPPROTO_TCP: u8 = 6;
+pub const IPPROTO_TCP: u8 = 6;
+pub const IPPROTO_UDP: u8 = 17;
 const NETLINK_SOCK_DIAG: i32 = 4;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST_DUMP: u16 = 0x301;
@@ -20,12 +21,12 @@ const UNIX_DIAG_UID: u16 = 7;
 /// The inode of a socket, and the user who has created it.
 pub type Entry = (u32, u32);
 
-/// The TCP sockets whose local address matches. Before Linux 6.8, those that are only bound are missing.
-pub fn tcp(matches: impl Fn(SocketAddr) -> bool) -> io::Result<Vec<Entry>> {
+/// The sockets whose local address matches. Before Linux 6.8, those of TCP that are only bound are missing.
+pub fn inet(protocol: u8, matches: impl Fn(SocketAddr) -> bool) -> io::Result<Vec<Entry>> {
     let mut found = Vec::new();
     for family in [AF_INET, AF_INET6] {
         // An `inet_diag_req_v2` for all states. Each answer is an `inet_diag_msg`.
-        let request = [&[family, IPPROTO_TCP, 0, 0][..], &[0xff; 4], &[0; 48]].concat();
+        let request = [&[family, protocol, 0, 0][..], &[0xff; 4], &[0; 48]].concat();
         found.extend(dump(&request, |answer| {
             let ip = match family {
                 AF_INET => IpAddr::from(bytes::<4>(answer, 8)?),

@@ -1,7 +1,7 @@
 //! The WireGuard link that carries the tunnels of encrypted networks.
 //!
 //! ```text
-//!   pn7 --- px7 (VXLAN) --- pw0a4d000a --- UDP 50052 --- the same link of every other host
+//!   pn7 --- px7 (VXLAN) --- pw0a4d000a --- UDP 50051 --- the same link of every other host
 //! ```
 //! The tunnel runs between IPv6 addresses that exist only on these links, and that follow from the addresses of the hosts.
 //! Each host makes its own key, and the others learn the public half from its heartbeat.

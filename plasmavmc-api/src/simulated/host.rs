@@ -12,9 +12,8 @@ use plasmavmc_core::reconcile::{
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, WriteError, commit};
 use plasmavmc_types::{
-    AgentHealth, AttemptId, BootId, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostId,
-    HostInfo, InstanceNonce, PauseCause, PoolName, QemuExit, QemuProcess, ReportedGuestInfo, Session, SessionState,
-    Usage, VmId,
+    AgentHealth, AttemptId, BootId, Epoch, Heartbeat, HeartbeatFields, HostCapacity, HostId, HostInfo, InstanceNonce,
+    PauseCause, PoolName, QemuExit, QemuProcess, ReportedGuestInfo, Session, SessionState, Usage, VmId,
 };
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -32,7 +31,7 @@ pub struct SimulatedHost {
     launch_error: LaunchError,
     session: Session,
     session_revision: u64,
-    sequence: u64,
+    heartbeat_revision: u64,
     vms: BTreeMap<VmId, LocalVmState>,
 }
 
@@ -58,7 +57,7 @@ impl SimulatedHost {
             launch_error,
             session,
             session_revision: 0,
-            sequence: 1,
+            heartbeat_revision: 0,
             vms: BTreeMap::new(),
         };
         let write = Transaction::new()
@@ -66,6 +65,7 @@ impl SimulatedHost {
             .put(Entry::Session(id, session))
             .create(Entry::Heartbeat(id, host.heartbeat()));
         host.session_revision = commit(&*host.kv, write).await.unwrap().revision;
+        host.heartbeat_revision = host.session_revision;
         host.cache
             .wait_for_revision(host.session_revision, super::WAIT_TIMEOUT)
             .await
@@ -78,7 +78,7 @@ impl SimulatedHost {
             epoch: self.session.epoch,
             instance: self.session.instance,
             boot_id: self.session.boot_id,
-            sequence: HeartbeatSequence(self.sequence),
+            at_ms: wall_ms(),
             lease_ms: 4000,
             failover_ms: 6000,
             capacity: HostCapacity {
@@ -109,12 +109,13 @@ impl SimulatedHost {
         }
     }
 
+    /// There are no voters here to hear this host, so it writes a heartbeat every second.
     async fn send_heartbeat(&mut self) {
-        self.sequence += 1;
-        let write = Transaction::new().expect(Key::Session(self.id), self.session_revision);
-        commit(&*self.kv, write.heartbeat(self.id, self.heartbeat()))
-            .await
-            .unwrap();
+        let write = Transaction::new()
+            .expect(Key::Session(self.id), self.session_revision)
+            .expect(Key::Heartbeat(self.id), self.heartbeat_revision)
+            .put(Entry::Heartbeat(self.id, self.heartbeat()));
+        self.heartbeat_revision = commit(&*self.kv, write).await.unwrap().revision;
     }
 
     /// Takes steps until `reconcile` has none left.

@@ -9,9 +9,10 @@ use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::visible;
 use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::{HostPackage, PackageRequest};
-use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Key, new_operation_id, peers};
+use plasmavmc_store::clock::{millis, wall_ms};
+use plasmavmc_store::{new_operation_id, peers};
 use plasmavmc_types::{HostId, HostMode, HostUpgrade, Operation, Reason, UpgradePhase, VmId, VmState, WorkAction};
+use tokio::time::Instant;
 
 use super::item::{ItemContext, PollResult};
 use crate::upgrade::{call_host, host_loss_risk, peer_statuses};
@@ -217,12 +218,12 @@ async fn install_package(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(
             .ok_or_else(|| "the upgraded server has not rejoined the cluster".to_owned()))
     };
     item.poll_until(RECOVERY_TIMEOUT, has_joined).await?;
-    // Until its first heartbeat, the host counts as alive because of the last one of the old server.
-    let heartbeat = Key::Heartbeat(host.host);
-    let last = item.backend.read_view(|view| view.revision_of(&heartbeat));
+    // For some seconds, the host counts as alive because the old server was heard.
+    let joined = Instant::now();
     wait_until_unblocked(item, RECOVERY_TIMEOUT, |view, heartbeat_ages| {
-        if view.revision_of(&heartbeat) == last && !view.hosts.get(&host.host)?.is_witness() {
-            return Some("the upgraded server has not sent a heartbeat yet".to_owned());
+        let was_heard = heartbeat_ages.silent_ms(host.host) < millis(joined.elapsed());
+        if !was_heard && !view.hosts.get(&host.host)?.is_witness() {
+            return Some("the upgraded server has not renewed its lease yet".to_owned());
         }
         upgrade::disrupted_guest(view, heartbeat_ages, host)
     })

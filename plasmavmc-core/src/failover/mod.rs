@@ -4,4 +4,3 @@ pub mod ha;
 pub(crate) mod history;
 pub mod liveness;
 pub mod protection;
-pub mod uptimes;

@@ -27,7 +27,7 @@ pub struct Probes {
     /// Why a host cannot open its session, or a witness cannot vote.
     pub refusals: BTreeMap<HostId, String>,
     /// The caller's revision when a witness last answered. It must have that by the next call. A host needs no such
-    /// check, because it notices that its heartbeats do not appear in its view.
+    /// check, because it notices that the voters are ahead of its view.
     pub due_revisions: BTreeMap<HostId, u64>,
 }
 

@@ -62,6 +62,8 @@ pub struct ControlAction {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ControlActionKind {
+    /// Writes the closing that precedes a fence, or takes it back.
+    Closing,
     /// A silent host loses its right to write, and to thaw.
     Fence,
     Place,
@@ -86,6 +88,7 @@ pub enum ControlActionKind {
 impl ControlActionKind {
     pub const fn as_str(self) -> &'static str {
         match self {
+            ControlActionKind::Closing => "closing",
             ControlActionKind::Fence => "fence",
             ControlActionKind::Failover => "failover",
             ControlActionKind::Place => "place",

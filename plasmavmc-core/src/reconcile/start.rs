@@ -18,9 +18,9 @@ use crate::vms::conditions;
 /// How soon to check again for something that depends on others. Their changes wake this host, but sometimes only time
 /// has to pass.
 const RECHECK_INTERVAL_MS: u64 = 1000;
-/// With less of the lease left, no leased VM is started: the next heartbeat renews the lease soon, or the host freezes.
+/// With less of the lease left, no leased VM is started: it is renewed soon, or the host freezes.
 pub(super) const MIN_LEASE_TO_START_MS: u64 = 1000;
-/// How soon to check for a renewed lease, which comes with a heartbeat.
+/// How soon to check for a renewed lease.
 const LEASE_POLL_INTERVAL_MS: u64 = 250;
 
 /// Claims a VM, or reports it as stopped if its desired state is off.

@@ -406,5 +406,15 @@ fn mark_out_of_sync(replica: &Replica, now_ms: u64) -> Replica {
     }
 }
 
+/// Whether a surplus replica is kept until this host writes a heartbeat: see [`ReplicaSet::hosts_alive_since_change`].
+pub(crate) fn awaits_heartbeat(view: &ClusterView, host: HostId) -> bool {
+    let written = view.revision_of(&Key::Heartbeat(host));
+    let records = view.vms.values().filter_map(|vm| vm.replicas.as_ref());
+    records.filter(|record| record.revision > written).any(|record| {
+        let replicas = &record.value.replicas;
+        replicas.contains_key(&host) && replicas.values().any(|replica| replica.is_surplus)
+    })
+}
+
 #[cfg(test)]
 mod tests;

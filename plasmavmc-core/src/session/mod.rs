@@ -1,61 +1,46 @@
-//! How a host stays in contact: its session gives it the right to write, and the heartbeats in that session renew its
-//! lease.
+//! The session of a host gives it the right to write, and to ask for a lease ([`crate::leases`]). Its heartbeats say what
+//! the host has, and under which terms it asks.
 //!
 //! ```text
-//!   closed --look--> may this instance open it? --session and first heartbeat--> open --heartbeat, heartbeat ...
+//!   closed --read--> may this instance open it? --session and first heartbeat--> open --heartbeat, heartbeat ...
 //!     ^                      |                                                    |
-//!     +-- no: again in 1 s --+         look: another session is stored <----------+-- one does not count
+//!     +-- no: again in 1 s --+                      another session is stored <---+
 //! ```
 //! [`HostSession`] returns the next step. The caller carries it out and reports the result: the server of a host with
 //! the real store, the simulator with a simulated one. Only one step is in progress at a time.
 //!
-//! A heartbeat is one transaction, sent once. It compares the session that it belongs to, and requires that no later
-//! heartbeat is stored. If its response is lost, it is unknown whether it counted; the next one has a higher number.
-//! The timings of the cluster may change at any moment, so each heartbeat reads them once, for three things: the terms
-//! that it contains ([`crate::terms`]), the lease that follows from it, and how long its response is useful.
+//! A heartbeat is written when it has news, and every 30 s. No lease waits for it, except for longer terms. It compares
+//! the session and the heartbeat before it, so if its answer is lost, the next one finds out whether it counted.
 //!
-//! Heartbeats go to the leader, so they also count while this host's own copy of the store stands still, for example on
-//! a disk that hangs. Such a host starts no VM that is placed on it. So it falls silent, and is fenced like a dead one.
-//!
-//! Must never happen: a heartbeat that is sent twice; one that commits in another session; a lease that is calculated
-//! from anything but the send time of a committed heartbeat.
+//! Must never happen: a heartbeat that commits in another session, or after a later one.
 
 mod opening;
 
 use plasmavmc_types::{
-    BootId, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostId, HostInfo, InstanceNonce,
-    Session, SessionState, Timings, Usage, ValidationError,
+    BootId, Epoch, Heartbeat, HeartbeatFields, HostCapacity, HostId, HostInfo, InstanceNonce, Session, SessionState,
+    Timings, Usage, ValidationError,
 };
 
-use crate::failover::liveness::{freeze_margin_ms, heartbeats_without_guard};
+use crate::leases::ending::{self, EndingStep};
+use crate::leases::{HeldSession, Lease, LeaseStatus, Tenure, probe_interval_ms};
+use crate::quorum::VoterReports;
 use crate::reconcile::{FREEZE_EARLY_MS, OwnSession};
 use crate::stored::{Entry, Key};
-use crate::terms::{GrantedDeadlines, LeaseTerms};
+use crate::terms::{LeaseTerms, fence_timeout_ms};
 use crate::transaction::Transaction;
-use opening::{HeartbeatSilence, OpenDecision};
+use crate::view::ClusterView;
+use opening::OpenDecision;
 
-pub use opening::{StoredSessionState, may_have_running_vms};
+pub use opening::StoredSessionState;
 
-/// Time between two attempts to open a session that this instance may not open yet.
+/// A heartbeat without news is written this long after the last one.
+pub const REFRESH_INTERVAL_MS: u64 = 30_000;
+/// The least time between two heartbeats, and between two attempts to open a session that this instance may not open.
 const RETRY_INTERVAL_MS: u64 = 1000;
-/// Timeout of the transaction that opens a session.
-const OPEN_TIMEOUT_MS: u64 = 10_000;
-/// A host falls silent if its view has shown none of its heartbeats for this long. That restarts its HA VMs elsewhere,
-/// which a short stall of a disk is not worth.
-const MAX_VIEW_STALL_MS: u64 = 30_000;
-
-/// Until when leased VMs may execute on a host, by a clock that continues while the host sleeps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lease {
-    pub epoch: Epoch,
-    pub until_ms: u64,
-}
-
-impl Lease {
-    pub fn left_ms(&self, now_ms: u64) -> u64 {
-        self.until_ms.saturating_sub(now_ms)
-    }
-}
+/// The time between two attempts while the voters are about to allow it.
+const QUICK_RETRY_MS: u64 = 200;
+/// Voters that have not answered for this long, although the store works, are worth telling.
+const NO_VOTERS_MS: u64 = 5000;
 
 /// What a host may do, as far as it knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -84,20 +69,38 @@ impl HostRights {
 pub struct SessionInput {
     /// By a clock that continues while the host sleeps.
     pub now_ms: u64,
-    /// The timings of the cluster, as far as this host knows.
     pub timings: Timings,
-    /// Whether the guard can be counted on to act in time.
-    pub is_guard_timely: bool,
-    /// For how long there has been no guard.
-    pub guard_gone_ms: Option<u64>,
-    /// The revision of the store that this host acts on.
+    pub has_guard: bool,
+    /// What the host has differs from what its last heartbeat says.
+    pub has_news: bool,
+    pub leases: LeaseStatus,
+    pub view: ViewedSession,
+}
+
+/// What the view of a host shows of its own session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ViewedSession {
     pub view_revision: u64,
+    pub session_revision: u64,
+    /// Another host waits for a heartbeat, as proof that this one still runs.
+    pub is_heartbeat_awaited: bool,
+}
+
+impl ViewedSession {
+    pub fn of(view: &ClusterView, host: HostId) -> Self {
+        Self {
+            view_revision: view.revision,
+            session_revision: view.revision_of(&Key::Session(host)),
+            is_heartbeat_awaited: crate::vms::boot::awaits_heartbeat(view, host)
+                || crate::replicas::awaits_heartbeat(view, host),
+        }
+    }
 }
 
 /// The next step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionStep {
-    /// Wait until then, or until a guard appears, then call [`HostSession::next_step`].
+    /// Wait until then, or until the guard or the status of the leases changes, then call [`HostSession::next_step`].
     Wait {
         until_ms: u64,
         blocker: Option<SessionBlocker>,
@@ -105,86 +108,65 @@ pub enum SessionStep {
     /// Read what is stored about this host, including everything that was acknowledged. Then call
     /// [`HostSession::on_state_read`].
     Read,
+    /// Commit the closing of an earlier boot's session, then call [`HostSession::next_step`], whatever the result.
+    Close(Transaction),
     /// Send it once, then call [`HostSession::on_committed`] or [`HostSession::on_conflict`].
     Send(NextHeartbeat),
 }
 
-/// Why a session cannot be opened yet, or cannot be kept.
+/// Why a session cannot be opened yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionBlocker {
     /// Another instance holds this session, or held it last and may still run VMs.
     Occupied(Session),
-    /// An earlier boot of this machine holds it, and it is not certain yet that no other machine sends heartbeats in
-    /// it.
+    /// An earlier boot of this machine holds it, and it is not certain yet that no other machine has a lease in it.
     Rebooted,
-    /// The view of this host stands still, although the store commits.
-    ViewStalled,
+    /// The store works, but no quorum of the voters answers this host's datagrams. It would get no lease.
+    NoVoters,
 }
 
 /// A heartbeat that is to be sent now.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextHeartbeat {
     pub host: HostId,
     pub session: Session,
-    pub sequence: HeartbeatSequence,
     pub terms: LeaseTerms,
-    /// The timeout, after which its response is useless.
-    pub timeout_ms: u64,
-    /// The revision of the stored session.
-    session_revision: u64,
-    /// The revision of the stored heartbeat, if this one opens the session.
-    opens_after: Option<u64>,
+    pub opens_session: bool,
+    /// What it compares, and what else it writes.
+    change: Transaction,
 }
 
 impl NextHeartbeat {
-    pub fn opens_session(&self) -> bool {
-        self.opens_after.is_some()
-    }
-
     /// The transaction, with what the host reports about itself.
     pub fn transaction(
         &self,
+        wall_ms: u64,
         capacity: HostCapacity,
         usage: Usage,
         facts: HostInfo,
     ) -> Result<Transaction, ValidationError> {
         let heartbeat = Heartbeat::new(HeartbeatFields {
+            at_ms: wall_ms,
             epoch: self.session.epoch,
             instance: self.session.instance,
             boot_id: self.session.boot_id,
-            sequence: self.sequence,
             lease_ms: self.terms.lease_ms,
             failover_ms: self.terms.failover_ms,
             capacity,
             usage,
             facts,
         })?;
-        let change = Transaction::new().expect(Key::Session(self.host), self.session_revision);
-        Ok(match self.opens_after {
-            None => change.heartbeat(self.host, heartbeat),
-            Some(revision) => change
-                .put(Entry::Session(self.host, self.session))
-                .expect(Key::Heartbeat(self.host), revision)
-                .put(Entry::Heartbeat(self.host, heartbeat)),
-        })
+        Ok(self.change.clone().put(Entry::Heartbeat(self.host, heartbeat)))
     }
 }
 
-/// A heartbeat whose response is pending.
+/// A heartbeat of this process.
 #[derive(Debug, Clone, Copy)]
-struct PendingHeartbeat {
-    heartbeat: NextHeartbeat,
+struct SentHeartbeat {
+    epoch: Epoch,
+    terms: LeaseTerms,
+    opens_session: bool,
     at_ms: u64,
-    timings: Timings,
-}
-
-/// Heartbeats that were committed while the view stayed at an earlier revision. Only commits prolong this, so the time
-/// without a quorum or a network does not count.
-#[derive(Debug, Clone, Copy)]
-struct ViewStall {
-    revision: u64,
-    last_commit_ms: u64,
-    lasted_ms: u64,
 }
 
 /// The session of one instance of a host.
@@ -193,21 +175,15 @@ pub struct HostSession {
     host: HostId,
     instance: InstanceNonce,
     boot_id: BootId,
-    rights: HostRights,
-    /// The last heartbeat of the open session.
-    sequence: HeartbeatSequence,
-    /// What its heartbeats have granted.
-    granted: GrantedDeadlines,
-    /// The interval under which the last heartbeat was committed. A longer interval applies only once a heartbeat was
-    /// committed under it. Until then the host has the shorter lease, which must not expire between two heartbeats, or
-    /// because one is lost.
-    interval_ms: Option<u64>,
+    tenure: Tenure,
+    /// The revision of the stored heartbeat, as far as this process knows.
+    heartbeat_revision: u64,
+    /// The heartbeat whose answer is awaited, and the last one, if that is known to be stored.
+    pending: Option<SentHeartbeat>,
+    stored: Option<SentHeartbeat>,
     /// No step begins before this time.
     due_ms: u64,
-    last_read_ms: u64,
-    silence: Option<HeartbeatSilence>,
-    pending: Option<PendingHeartbeat>,
-    stall: Option<ViewStall>,
+    no_voters_since_ms: Option<u64>,
 }
 
 impl HostSession {
@@ -216,85 +192,70 @@ impl HostSession {
             host,
             instance,
             boot_id,
-            rights: HostRights::default(),
-            sequence: HeartbeatSequence(0),
-            granted: GrantedDeadlines::default(),
-            interval_ms: None,
-            due_ms: 0,
-            last_read_ms: 0,
-            silence: None,
+            tenure: Tenure::default(),
+            heartbeat_revision: 0,
             pending: None,
-            stall: None,
+            stored: None,
+            due_ms: 0,
+            no_voters_since_ms: None,
         }
     }
 
-    pub fn rights(&self) -> HostRights {
-        self.rights
+    pub fn own_session(&self) -> Option<OwnSession> {
+        let HeldSession { epoch, revision, .. } = self.tenure.session?;
+        Some(OwnSession { epoch, revision })
+    }
+
+    pub fn tenure(&self) -> Tenure {
+        self.tenure
     }
 
     /// Returns the next step, when it is due or when the result of the last step is unknown.
     pub fn next_step(&mut self, now: &SessionInput) -> SessionStep {
         self.pending = None;
+        let has_ended = |held: &HeldSession| {
+            now.view.view_revision >= held.held_since && now.view.session_revision != held.revision
+        };
+        if self.tenure.session.as_ref().is_some_and(has_ended) {
+            self.tenure = Tenure::default();
+        }
         if now.now_ms < self.due_ms {
             return wait_until(self.due_ms);
         }
-        // Without a guard, no VM could be started in a session, or be frozen.
-        let lacks_guard = now.guard_gone_ms.is_some_and(|gone_ms| {
-            let is_open = self.rights.session.is_some();
-            !is_open || !heartbeats_without_guard(gone_ms, &now.timings)
-        });
-        if lacks_guard {
-            return wait_until(now.now_ms + RETRY_INTERVAL_MS);
-        }
-        self.stall.take_if(|stall| stall.revision != now.view_revision);
-        let max_stall_ms = MAX_VIEW_STALL_MS.max(now.timings.failover_after_ms);
-        if self.stall.is_some_and(|stall| stall.lasted_ms >= max_stall_ms) {
-            self.due_ms = now.now_ms + RETRY_INTERVAL_MS;
-            return self.wait_on_blocker(SessionBlocker::ViewStalled);
-        }
-        if let Some(own) = self.rights.session {
-            return self.next_heartbeat(own, now);
-        }
-        self.due_ms = now.now_ms + RETRY_INTERVAL_MS;
-        self.start_state_read(now)
+        let pause_ms = RETRY_INTERVAL_MS.min(now.timings.heartbeat_ms);
+        let step = match self.tenure.session {
+            Some(held) => self.heartbeat_if_due(held, now),
+            // Without a guard, no VM could be started in a session, or be frozen.
+            None => now.has_guard.then_some(SessionStep::Read),
+        };
+        let Some(step) = step else {
+            return wait_until(now.now_ms + pause_ms);
+        };
+        self.due_ms = now.now_ms + pause_ms;
+        step
     }
 
     /// Handles what is stored about this host.
-    pub fn on_state_read(&mut self, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
-        let stored = state.session.as_ref();
-        if self
-            .rights
-            .session
-            .is_some_and(|own| Some(own.revision) == stored.map(|stored| stored.revision))
-        {
-            // Its last heartbeat came too late to count.
+    pub fn on_state_read(
+        &mut self,
+        state: &StoredSessionState,
+        reports: &VoterReports,
+        now: &SessionInput,
+    ) -> SessionStep {
+        self.heartbeat_revision = state.heartbeat_revision;
+        let held = self.tenure.session.map(|held| held.revision);
+        if held == Some(state.session_revision()) {
+            // A heartbeat whose answer was lost has counted, or the timings have changed.
             return self.next_step(now);
         }
-        self.rights.session = None;
+        self.tenure = Tenure::default();
+        let unchanged = Transaction::new().expect(Key::Session(self.host), state.session_revision());
         match opening::decide_open(state, self.instance, self.boot_id) {
-            OpenDecision::Resume(own) => {
-                // The guard may still enforce the deadline of an earlier process.
-                let granted = state
-                    .terms
-                    .map(|terms| GrantedDeadlines::from_stored_terms(terms, now.now_ms));
-                self.on_opened(own, state.sequence, granted.unwrap_or_default(), now)
-            }
-            OpenDecision::Open(epoch) => self.open(epoch, state, now),
-            OpenDecision::Reopen(epoch) => {
-                let quiet = HeartbeatSilence {
-                    revision: state.heartbeat_revision,
-                    since_ms: now.now_ms,
-                };
-                let silence = self.silence.filter(|silence| silence.revision == quiet.revision);
-                let silence = *self.silence.insert(silence.unwrap_or(quiet));
-                let until_ms = silence.since_ms.saturating_add(state.silence_timeout_ms(&now.timings));
-                if self.last_read_ms >= until_ms {
-                    return self.open(epoch, state, now);
-                }
-                self.due_ms = self.due_ms.min(until_ms);
-                self.wait_on_blocker(SessionBlocker::Rebooted)
-            }
-            OpenDecision::Wait(session) => self.wait_on_blocker(SessionBlocker::Occupied(session)),
+            OpenDecision::Resume(own) => self.hold(own, state.revision, None, now),
+            OpenDecision::Wait(session) => self.wait_on(Some(SessionBlocker::Occupied(session))),
+            _ if !now.leases.has_voters => self.wait_for_voters(now),
+            OpenDecision::Open(epoch) => self.open(epoch, unchanged.delete(Key::Closing(self.host)), now),
+            OpenDecision::Reopen(epoch) => self.reopen(epoch, state, reports, now),
         }
     }
 
@@ -303,104 +264,121 @@ impl HostSession {
         let Some(sent) = self.pending.take() else {
             return self.next_step(now);
         };
-        let epoch = sent.heartbeat.session.epoch;
-        if sent.heartbeat.opens_session() {
-            let own = OwnSession { epoch, revision };
-            return self.on_opened(own, sent.heartbeat.sequence, GrantedDeadlines::default(), now);
+        self.heartbeat_revision = revision;
+        if sent.opens_session {
+            let epoch = sent.epoch;
+            return self.hold(OwnSession { epoch, revision }, revision, Some(sent), now);
         }
-        let earlier = self.stall.filter(|stall| stall.revision == now.view_revision);
-        let prolonged = |stall: ViewStall| {
-            let pause_ms = now.now_ms.saturating_sub(stall.last_commit_ms);
-            stall.lasted_ms + pause_ms.min(2 * sent.timings.heartbeat_ms)
-        };
-        self.stall = (now.view_revision < revision).then(|| ViewStall {
-            revision: now.view_revision,
-            last_commit_ms: now.now_ms,
-            lasted_ms: earlier.map_or(0, prolonged),
-        });
-        self.granted.record_grant(sent.at_ms, sent.heartbeat.terms);
-        self.interval_ms = Some(sent.timings.heartbeat_ms);
-        let until_ms = until_ms(sent.at_ms, &sent.timings, now.is_guard_timely);
-        // A lease that ended before the response arrived is useless.
-        if until_ms > now.now_ms {
-            self.rights.lease = Some(Lease { epoch, until_ms });
-        }
+        self.stored = Some(sent);
+        self.tenure.write_waits_since_ms = None;
         self.next_step(now)
     }
 
     /// Handles a heartbeat that failed because something it compares has changed.
     pub fn on_conflict(&mut self, now: &SessionInput) -> SessionStep {
-        match self.rights.session {
-            Some(_) => self.start_state_read(now),
-            None => self.next_step(now),
+        self.tenure.write_waits_since_ms = None;
+        if self.tenure.session.is_none() {
+            return self.next_step(now);
         }
-    }
-
-    fn start_state_read(&mut self, now: &SessionInput) -> SessionStep {
-        (self.last_read_ms, self.pending) = (now.now_ms, None);
+        self.pending = None;
         SessionStep::Read
     }
 
-    fn wait_on_blocker(&self, blocker: SessionBlocker) -> SessionStep {
+    fn wait_on(&self, blocker: Option<SessionBlocker>) -> SessionStep {
         SessionStep::Wait {
             until_ms: self.due_ms,
-            blocker: Some(blocker),
+            blocker,
         }
     }
 
-    /// The session is open. Its first heartbeat, and with it the lease, follows at once.
-    fn on_opened(
-        &mut self,
-        own: OwnSession,
-        sequence: HeartbeatSequence,
-        granted: GrantedDeadlines,
-        now: &SessionInput,
-    ) -> SessionStep {
-        self.rights.session = Some(own);
-        (self.sequence, self.granted) = (sequence, granted);
-        (self.interval_ms, self.silence, self.due_ms) = (None, None, now.now_ms);
+    /// A session without a lease would attract VMs, and be fenced again and again.
+    fn wait_for_voters(&mut self, now: &SessionInput) -> SessionStep {
+        let since_ms = *self.no_voters_since_ms.get_or_insert(now.now_ms);
+        if now.now_ms >= since_ms + NO_VOTERS_MS {
+            return self.wait_on(Some(SessionBlocker::NoVoters));
+        }
+        self.due_ms = now.now_ms + QUICK_RETRY_MS;
+        self.wait_on(None)
+    }
+
+    fn hold(&mut self, own: OwnSession, since: u64, stored: Option<SentHeartbeat>, now: &SessionInput) -> SessionStep {
+        self.tenure.session = Some(HeldSession {
+            epoch: own.epoch,
+            revision: own.revision,
+            held_since: since,
+        });
+        self.stored = stored;
+        self.no_voters_since_ms = None;
+        self.due_ms = now.now_ms;
         self.next_step(now)
     }
 
-    fn open(&mut self, epoch: Epoch, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
+    /// Ends the session of an earlier boot as a fence would, but with the next session in its place.
+    fn reopen(
+        &mut self,
+        epoch: Epoch,
+        state: &StoredSessionState,
+        reports: &VoterReports,
+        now: &SessionInput,
+    ) -> SessionStep {
+        self.due_ms = now.now_ms + QUICK_RETRY_MS;
+        let timeout_ms = fence_timeout_ms(&now.timings, &state.host);
+        let report = ending::report_on(self.host, &state.host, reports);
+        match report.and_then(|report| ending::next_step(self.host, &state.host, report, timeout_ms)) {
+            Some(EndingStep::Close(change)) => SessionStep::Close(change),
+            Some(EndingStep::End(change)) => self.open(epoch, change, now),
+            Some(EndingStep::TakeBack(_)) | None => self.wait_on(Some(SessionBlocker::Rebooted)),
+        }
+    }
+
+    fn open(&mut self, epoch: Epoch, change: Transaction, now: &SessionInput) -> SessionStep {
+        let session = self.session_record(epoch);
         let heartbeat = NextHeartbeat {
             host: self.host,
-            session: self.session_record(epoch),
-            sequence: next_sequence(state.sequence),
+            session,
             // A new session begins with nothing granted.
             terms: LeaseTerms::from_timings(&now.timings),
-            timeout_ms: OPEN_TIMEOUT_MS,
-            session_revision: crate::view::revision_of(state.session.as_ref()),
-            opens_after: Some(state.heartbeat_revision),
+            opens_session: true,
+            change: change.put(Entry::Session(self.host, session)),
         };
-        self.send_heartbeat(heartbeat, now)
+        self.send(heartbeat, now)
     }
 
-    fn next_heartbeat(&mut self, own: OwnSession, now: &SessionInput) -> SessionStep {
-        let configured_ms = now.timings.heartbeat_ms;
-        let interval_ms = self
-            .interval_ms
-            .map_or(configured_ms, |pace_ms| pace_ms.min(configured_ms));
-        self.due_ms = now.now_ms + interval_ms;
-        self.sequence = next_sequence(self.sequence);
+    fn heartbeat_if_due(&mut self, held: HeldSession, now: &SessionInput) -> Option<SessionStep> {
+        let (_, next) = now.leases.terms.filter(|(session, _)| *session == held.revision)?;
+        let interval_ms = if now.leases.has_waiting_host {
+            probe_interval_ms(&now.timings)
+        } else {
+            REFRESH_INTERVAL_MS
+        };
+        let is_current = |stored: SentHeartbeat| stored.terms == next.terms && now.now_ms < stored.at_ms + interval_ms;
+        if self.stored.is_some_and(is_current) && !now.has_news && !now.view.is_heartbeat_awaited {
+            return None;
+        }
+        self.tenure.write_waits_since_ms.get_or_insert(now.now_ms);
+        let change = Transaction::new()
+            .expect(Key::Session(self.host), held.revision)
+            .expect(Key::CONFIG, next.config_revision);
         let heartbeat = NextHeartbeat {
             host: self.host,
-            session: self.session_record(own.epoch),
-            sequence: self.sequence,
-            terms: self.granted.next_lease_terms(&now.timings, now.now_ms),
-            // By then the next heartbeat is due, and the one after it.
-            timeout_ms: 2 * interval_ms,
-            session_revision: own.revision,
-            opens_after: None,
+            session: self.session_record(held.epoch),
+            terms: next.terms,
+            opens_session: false,
+            change,
         };
-        self.send_heartbeat(heartbeat, now)
+        Some(self.send(heartbeat, now))
     }
 
-    fn send_heartbeat(&mut self, heartbeat: NextHeartbeat, now: &SessionInput) -> SessionStep {
-        self.pending = Some(PendingHeartbeat {
-            heartbeat,
+    fn send(&mut self, mut heartbeat: NextHeartbeat, now: &SessionInput) -> SessionStep {
+        heartbeat.change = heartbeat
+            .change
+            .expect(Key::Heartbeat(self.host), self.heartbeat_revision);
+        self.stored = None;
+        self.pending = Some(SentHeartbeat {
+            epoch: heartbeat.session.epoch,
+            terms: heartbeat.terms,
+            opens_session: heartbeat.opens_session,
             at_ms: now.now_ms,
-            timings: now.timings,
         });
         SessionStep::Send(heartbeat)
     }
@@ -415,23 +393,11 @@ impl HostSession {
     }
 }
 
-/// The lease expiry that results if a heartbeat sent at this time under these timings is committed.
-fn until_ms(sent_ms: u64, timings: &Timings, is_punctual: bool) -> u64 {
-    sent_ms
-        + timings
-            .freeze_after_ms
-            .saturating_sub(freeze_margin_ms(timings, is_punctual))
-}
-
 fn wait_until(until_ms: u64) -> SessionStep {
     SessionStep::Wait {
         until_ms,
         blocker: None,
     }
-}
-
-fn next_sequence(sequence: HeartbeatSequence) -> HeartbeatSequence {
-    HeartbeatSequence(sequence.0.saturating_add(1))
 }
 
 #[cfg(test)]

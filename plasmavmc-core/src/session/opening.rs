@@ -6,17 +6,16 @@
 //!   fenced, of this machine                  opens the next epoch: what it had may be elsewhere by now
 //!   fenced, of anybody else                  opens the next epoch once nothing that one may still run is placed here
 //!   open, of this instance                   continues in it: only the server was restarted
-//!   open, of an earlier boot of this machine opens the next epoch, once that boot's heartbeats have stood still
+//!   open, of an earlier boot of this machine opens the next epoch, after the three steps of `leases::ending`
 //!   open, of anybody else                    waits until it is fenced, and says so
 //! ```
-//! Reopening after a reboot is safe without a fence: everything under the old session ran in an earlier boot of this
-//! machine, and a machine runs one boot at a time, so all of it ended with that boot. Three conditions must hold
-//! together. First, the server's own file lists the old session's instance as one of an earlier boot. Second, the
-//! hardware ids stored beside it (board and network cards, never anything on the disk) are those of this machine: a
-//! copy of the disk in another machine reads the same file, has other hardware ids, and waits. Third, no heartbeat
-//! arrives for as long as a running host may take between two: a clone that has even the same hardware ids is noticed,
-//! as long as it is in contact. The transaction that opens the session compares all of this, together with the
-//! heartbeat.
+//! After a reboot the host takes those steps itself, and is not fenced: so its VMs stay here when the whole cluster has
+//! lost power. Everything under the old session has ended with the earlier boot, if three conditions hold together.
+//! First, the server's own file lists the old session's instance as one of an earlier boot. Second, the hardware ids
+//! stored beside it (board and network cards, never anything on the disk) are those of this machine: a copy of the disk
+//! in another machine reads the same file, has other hardware ids, and waits. Third, the voters have not heard that
+//! session for as long as before a fence: a clone that has even the same hardware ids is noticed while it is in contact,
+//! and has frozen its leased VMs if it is not.
 //!
 //! A fence stops only leased VMs. Another machine that took the place of a fenced host would start the other VMs a
 //! second time. So it waits until all of them have moved elsewhere, or until an operator declares the old instance dead
@@ -25,42 +24,42 @@
 //! Must never happen: two instances that both hold an open session; an instance that was replaced by another one and
 //! takes its place back.
 
-use plasmavmc_types::{BootId, Epoch, HeartbeatSequence, HostId, InstanceNonce, Session, SessionState, Timings};
+use plasmavmc_types::{BootId, Epoch, HostId, InstanceNonce, Session, SessionState};
 
 use crate::reconcile::OwnSession;
-use crate::terms::LeaseTerms;
-use crate::view::{ClusterView, Stored, VmView};
+use crate::view::{ClusterView, HostView, Stored, VmView, revision_of};
 use crate::vms::visible::is_confirmed_stopped;
 
 /// The stored state that a host reads before it opens its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSessionState {
-    pub session: Option<Stored<Session>>,
+    /// The revision at which it was read.
+    pub revision: u64,
+    pub host: HostView,
+    /// The revision of the last heartbeat, also of one that this version cannot read; 0: there is none.
+    pub heartbeat_revision: u64,
     /// The session belongs to an earlier boot of this machine, or to an instance that the host's operator declared
     /// dead.
     pub is_holder_dead: bool,
-    /// See [`may_have_running_vms`]: as of now, or later.
+    /// A VM that was claimed and not reported as ended is placed on this host.
     pub may_run_vms: bool,
-    /// The revision of the last heartbeat; 0: there is none.
-    pub heartbeat_revision: u64,
-    pub sequence: HeartbeatSequence,
-    pub terms: Option<LeaseTerms>,
 }
 
 impl StoredSessionState {
-    /// How long no heartbeat may arrive before the session is reopened. No host that is in contact is silent for this
-    /// long, neither under the current timings nor under those of the last heartbeat.
-    pub(super) fn silence_timeout_ms(&self, timings: &Timings) -> u64 {
-        let announced_ms = self.terms.map_or(0, |terms| terms.failover_ms);
-        announced_ms.max(timings.failover_after_ms)
+    pub fn of(view: &ClusterView, id: HostId, is_dead: impl FnOnce(&Session) -> bool) -> Self {
+        let host = view.hosts.get(&id).cloned().unwrap_or_default();
+        Self {
+            revision: view.revision,
+            heartbeat_revision: revision_of(host.heartbeat.as_ref()),
+            is_holder_dead: host.session.as_ref().is_some_and(|session| is_dead(&session.value)),
+            may_run_vms: may_have_running_vms(view, id),
+            host,
+        }
     }
-}
 
-/// A heartbeat, and since when it has been the last one.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct HeartbeatSilence {
-    pub revision: u64,
-    pub since_ms: u64,
+    pub(super) fn session_revision(&self) -> u64 {
+        revision_of(self.host.session.as_ref())
+    }
 }
 
 /// What to do about the session that is stored.
@@ -69,7 +68,7 @@ pub(super) enum OpenDecision {
     /// It is open and belongs to this instance.
     Resume(OwnSession),
     Open(Epoch),
-    /// As `Open`, once no more heartbeats arrive.
+    /// As `Open`, once the session that is open has ended.
     Reopen(Epoch),
     Wait(Session),
 }
@@ -79,7 +78,7 @@ pub(super) fn decide_open(state: &StoredSessionState, instance: InstanceNonce, b
     let Some(Stored {
         value: session,
         revision,
-    }) = state.session
+    }) = state.host.session
     else {
         return OpenDecision::Open(Epoch::FIRST);
     };
@@ -99,7 +98,7 @@ pub(super) fn decide_open(state: &StoredSessionState, instance: InstanceNonce, b
 
 /// Whether any VM that was claimed and not reported as ended is placed on a host. While the host's session is fenced,
 /// no VM is placed there, and only the controller writes about those that are. So they can only become fewer.
-pub fn may_have_running_vms(view: &ClusterView, host: HostId) -> bool {
+pub(super) fn may_have_running_vms(view: &ClusterView, host: HostId) -> bool {
     let is_on_host = |vm: &&VmView| vm.placement.as_ref().is_some_and(|at| at.value.host == host);
     let mut vms = view.vms.values().filter(is_on_host);
     vms.any(|vm| vm.status.is_some() && !is_confirmed_stopped(vm))

@@ -1,8 +1,15 @@
-use plasmavmc_types::{SessionState, TimingsFields};
+use plasmavmc_types::Closing;
 
+use super::opening::may_have_running_vms;
 use super::*;
+use crate::leases::TermsToStore;
 use crate::samples::{Cluster, host_id};
-use crate::view::Stored;
+use crate::view::{HostView, Stored};
+
+const TERMS: LeaseTerms = LeaseTerms {
+    lease_ms: 4000,
+    failover_ms: 6000,
+};
 
 fn instance(number: u32) -> InstanceNonce {
     format!("{number:08x}-0000-4000-8000-000000000005").parse().unwrap()
@@ -12,22 +19,27 @@ fn boot(number: u32) -> BootId {
     format!("{number:08x}-0000-4000-8000-000000000006").parse().unwrap()
 }
 
-fn timings(heartbeat_ms: u64, freeze_after_ms: u64, failover_after_ms: u64) -> Timings {
-    let fields = TimingsFields {
-        heartbeat_ms,
-        freeze_after_ms,
-        failover_after_ms,
-    };
-    Timings::new(fields).unwrap()
-}
-
+/// The view shows the session of revision 7, and the settings of revision 2.
 fn at(now_ms: u64) -> SessionInput {
+    let terms = TermsToStore {
+        terms: TERMS,
+        config_revision: 2,
+    };
     SessionInput {
         now_ms,
         timings: Timings::default(),
-        is_guard_timely: true,
-        guard_gone_ms: None,
-        view_revision: 9,
+        has_guard: true,
+        has_news: false,
+        leases: LeaseStatus {
+            terms: Some((7, terms)),
+            has_voters: true,
+            ..LeaseStatus::default()
+        },
+        view: ViewedSession {
+            view_revision: 9,
+            session_revision: 7,
+            is_heartbeat_awaited: false,
+        },
     }
 }
 
@@ -40,15 +52,17 @@ fn session(epoch: u64, number: u32, state: SessionState) -> Session {
     }
 }
 
-/// A session is stored at revision 7, heartbeat number 40 at revision 9.
+/// A session is stored at revision 7, a heartbeat at revision 9.
 fn found(session: Option<Session>) -> StoredSessionState {
     StoredSessionState {
-        session: session.map(|session| Stored::new(session, 7)),
+        revision: 9,
+        host: HostView {
+            session: session.map(|session| Stored::new(session, 7)),
+            ..HostView::default()
+        },
         is_holder_dead: false,
         may_run_vms: true,
         heartbeat_revision: 9,
-        sequence: HeartbeatSequence(40),
-        terms: None,
     }
 }
 
@@ -65,17 +79,26 @@ fn sent(step: SessionStep) -> NextHeartbeat {
     }
 }
 
-fn until(until_ms: u64) -> SessionStep {
-    wait_until(until_ms)
+fn read(host: &mut HostSession, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
+    assert_eq!(host.next_step(now), SessionStep::Read);
+    host.on_state_read(state, &VoterReports::default(), now)
 }
 
-/// It continues in its session at 1000, and has sent its first heartbeat there.
+/// It continues in its session at 1000, and its first heartbeat there is stored at revision 10.
 fn open() -> HostSession {
     let mut host = closed();
-    assert_eq!(host.next_step(&at(1000)), SessionStep::Read);
-    let first = sent(host.on_state_read(&found(Some(session(4, 3, SessionState::Open))), &at(1000)));
-    assert_eq!((first.sequence, first.opens_session()), (HeartbeatSequence(41), false));
+    let first = sent(read(
+        &mut host,
+        &found(Some(session(4, 3, SessionState::Open))),
+        &at(1000),
+    ));
+    assert!(!first.opens_session);
+    assert_eq!(host.on_committed(10, &at(1000)), wait_until(2000));
     host
+}
+
+fn compared(heartbeat: &NextHeartbeat) -> Vec<(Key, u64)> {
+    heartbeat.change.expects.clone().into_iter().collect()
 }
 
 #[test]
@@ -119,198 +142,114 @@ fn a_session_is_opened_by_who_may_and_waited_for_by_all_others() {
 }
 
 #[test]
-fn the_session_is_opened_with_a_heartbeat_and_the_next_one_brings_the_lease() {
-    let mut host = closed();
-    assert_eq!(host.next_step(&at(1000)), SessionStep::Read);
-    let first = sent(host.on_state_read(&found(Some(session(4, 3, SessionState::Fenced))), &at(1010)));
-    assert!(first.opens_session());
+fn a_session_is_opened_with_its_first_heartbeat() {
+    let (mut host, id) = (closed(), host_id(1));
+    let first = sent(read(
+        &mut host,
+        &found(Some(session(4, 3, SessionState::Fenced))),
+        &at(1000),
+    ));
+    assert_eq!(compared(&first), [(Key::Session(id), 7), (Key::Heartbeat(id), 9)]);
     assert_eq!(
-        (first.session, first.sequence),
-        (session(5, 3, SessionState::Open), HeartbeatSequence(41))
+        first.change.puts,
+        [Entry::Session(id, session(5, 3, SessionState::Open))]
     );
-    assert_eq!(host.rights(), HostRights::default());
-    let second = sent(host.on_committed(20, &at(1050)));
-    assert_eq!(
-        (second.opens_session(), second.sequence),
-        (false, HeartbeatSequence(42))
-    );
-    assert_eq!(host.rights().session.map(|own| own.revision), Some(20));
-    assert_eq!(host.rights().lease, None);
-    assert_eq!(host.on_committed(21, &at(1090)), until(2050));
-    let epoch = Epoch::from_raw(5);
-    // Counted from the sending.
-    let until_ms = 5050;
-    assert_eq!(host.rights().lease, Some(Lease { epoch, until_ms }));
-    assert_eq!(sent(host.next_step(&at(2050))).sequence, HeartbeatSequence(43));
+    assert_eq!(host.own_session(), None);
+    // The view still shows the session before it.
+    host.on_committed(12, &at(1100));
+    let held = host.tenure().session.unwrap();
+    assert_eq!((held.epoch.get(), held.revision, held.held_since), (5, 12, 12));
 }
 
 #[test]
-fn what_a_heartbeat_compares_is_the_session_and_the_one_before() {
-    let of = |heartbeat: NextHeartbeat| {
-        let capacity = HostCapacity { vcpus: 1, memory_mb: 1 };
-        let change = heartbeat.transaction(capacity, Usage::default(), HostInfo::default());
-        let change = change.unwrap();
-        assert_eq!(change.unguarded_keys(), []);
-        (
-            change.expects,
-            change.heartbeat.map(|(_, heartbeat)| heartbeat.sequence),
-        )
+fn a_heartbeat_is_written_for_a_reason_and_compares_the_session_the_timings_and_the_one_before() {
+    let id = host_id(1);
+    assert_eq!(open().next_step(&at(30_999)), wait_until(31_999));
+    let reasons: [fn(&mut SessionInput); 5] = [
+        |now| now.now_ms = 31_000,
+        |now| now.has_news = true,
+        |now| now.view.is_heartbeat_awaited = true,
+        |now| now.leases.has_waiting_host = true,
+        |now| now.leases.terms.as_mut().unwrap().1.terms.failover_ms = 9000,
+    ];
+    for reason in reasons {
+        let mut now = at(3000);
+        reason(&mut now);
+        let heartbeat = sent(open().next_step(&now));
+        let expected = [(Key::CONFIG, 2), (Key::Session(id), 7), (Key::Heartbeat(id), 10)];
+        assert_eq!(compared(&heartbeat), expected);
+        assert_eq!(heartbeat.terms, now.leases.terms.unwrap().1.terms);
+    }
+}
+
+#[test]
+fn after_a_lost_answer_it_writes_until_one_is_known_to_count() {
+    let mut host = open();
+    sent(host.next_step(&at(31_000)));
+    sent(host.next_step(&at(35_000)));
+    assert_eq!(host.tenure().write_waits_since_ms, Some(31_000));
+    assert_eq!(host.on_conflict(&at(35_000)), SessionStep::Read);
+    assert_eq!(host.tenure().write_waits_since_ms, None);
+    let state = StoredSessionState {
+        heartbeat_revision: 11,
+        ..found(Some(session(4, 3, SessionState::Open)))
     };
-    let (own, heartbeat) = (Key::Session(host_id(1)), Key::Heartbeat(host_id(1)));
+    let next = sent(host.on_state_read(&state, &VoterReports::default(), &at(36_000)));
+    assert_eq!(next.change.expects[&Key::Heartbeat(host_id(1))], 11);
+}
+
+#[test]
+fn a_session_is_given_up_when_the_view_shows_its_end() {
+    let (mut host, mut now) = (open(), at(2000));
+    (now.view.view_revision, now.view.session_revision) = (11, 11);
+    assert_eq!(host.next_step(&now), SessionStep::Read);
+    assert_eq!(host.own_session(), None);
+}
+
+#[test]
+fn no_session_is_opened_without_a_guard_or_without_voters() {
+    let mut now = at(1000);
+    now.has_guard = false;
+    assert_eq!(closed().next_step(&now), wait_until(2000));
+
     let mut host = closed();
-    host.next_step(&at(1000));
-    let opening = sent(host.on_state_read(&found(None), &at(1000)));
-    assert_eq!(of(opening), ([(own.clone(), 0), (heartbeat, 9)].into(), None));
-    let next = sent(host.on_committed(20, &at(1000)));
-    assert_eq!(of(next), ([(own, 20)].into(), Some(HeartbeatSequence(42))));
-}
-
-#[test]
-fn one_that_does_not_count_asks_for_the_session() {
-    let stored = |session: Session, revision| {
-        let mut found = found(Some(session));
-        found.session = Some(Stored::new(session, revision));
-        found
-    };
-    let mine = session(4, 3, SessionState::Open);
-    let mut host = open();
-    assert_eq!(host.on_conflict(&at(1100)), SessionStep::Read);
-    // The heartbeat came too late.
-    assert_eq!(host.on_state_read(&stored(mine, 7), &at(1150)), until(2000));
-    sent(host.next_step(&at(2000)));
-    host.on_conflict(&at(2010));
-    let next = sent(host.on_state_read(&stored(mine.fenced(), 30), &at(2020)));
-    assert!(next.opens_session() && next.session.epoch == Epoch::from_raw(5));
-    assert_eq!(host.rights().session, None);
-    // Another instance was faster.
-    assert_eq!(host.on_conflict(&at(2030)), until(3000));
-    assert_eq!(host.next_step(&at(3000)), SessionStep::Read);
-    let other = session(5, 9, SessionState::Open);
-    let blocker = Some(SessionBlocker::Occupied(other));
-    let until_ms = 4000;
-    assert_eq!(
-        host.on_state_read(&stored(other, 31), &at(3010)),
-        SessionStep::Wait { until_ms, blocker }
-    );
-}
-
-#[test]
-fn a_rebooted_host_waits_until_the_heartbeats_of_its_earlier_boot_have_stood_still() {
-    let check = |told_ms: Option<u64>, waits_ms: u64| {
-        let terms = told_ms.map(|failover_ms| LeaseTerms {
-            lease_ms: 4000,
-            failover_ms,
-        });
-        let found = |heartbeat_revision| StoredSessionState {
-            is_holder_dead: true,
-            heartbeat_revision,
-            terms,
-            ..found(Some(session(4, 2, SessionState::Open)))
-        };
-        let mut host = closed();
-        let mut look = |ms: u64, revision| {
-            assert_eq!(host.next_step(&at(ms)), SessionStep::Read);
-            host.on_state_read(&found(revision), &at(ms + 10))
-        };
-        let rebooted = |until_ms| SessionStep::Wait {
-            until_ms,
-            blocker: Some(SessionBlocker::Rebooted),
-        };
-        assert_eq!(look(1000, 9), rebooted(2000));
-        // Another machine sends a heartbeat.
-        assert_eq!(look(2000, 10), rebooted(3000));
-        let over_ms = 2010 + waits_ms;
-        assert_eq!(look(2000 + waits_ms, 10), rebooted(over_ms), "{told_ms:?}");
-        assert!(sent(look(over_ms, 10)).opens_session(), "{told_ms:?}");
-    };
-    check(None, 6000);
-    check(Some(5000), 6000);
-    check(Some(25_000), 25_000);
-}
-
-#[test]
-fn an_answer_that_is_not_there_in_time_is_given_up() {
-    let mut host = open();
-    let next = sent(host.next_step(&at(3000)));
-    assert_eq!((next.sequence, next.timeout_ms), (HeartbeatSequence(42), 2000));
-    assert_eq!(host.rights().lease, None);
-    // Its response came when the lease was over.
-    host.on_committed(20, &at(7000));
-    assert_eq!(host.rights().lease, None);
-}
-
-#[test]
-fn without_a_guard_no_session_is_opened_and_an_open_one_falls_silent_after_a_lease() {
-    let without = |ms, gone_ms| SessionInput {
-        guard_gone_ms: Some(gone_ms),
-        ..at(ms)
-    };
-    let mut host = closed();
-    assert_eq!(host.next_step(&without(1000, 0)), until(2000));
-    assert_eq!(host.next_step(&at(1001)), SessionStep::Read);
-    let mut host = open();
-    sent(host.next_step(&without(2000, 3999)));
-    assert_eq!(host.next_step(&without(3000, 4000)), until(4000));
-    sent(host.next_step(&at(3001)));
-}
-
-#[test]
-fn a_host_whose_view_stands_still_falls_silent_until_it_moves() {
-    // Commits a heartbeat at each of these seconds, and returns the step after the last one.
-    let beat = |seconds: &mut dyn Iterator<Item = u64>, view_at: fn(u64) -> u64| {
-        let (mut host, mut last) = (open(), 0);
-        let input = |second| SessionInput {
-            view_revision: view_at(second),
-            ..at(second * 1000)
-        };
-        for second in seconds {
-            sent(host.next_step(&input(second)));
-            host.on_committed(100 + second, &input(second));
-            last = second;
+    let mut blocker_at = |now_ms| {
+        let mut now = at(now_ms);
+        now.leases.has_voters = false;
+        match read(&mut host, &found(None), &now) {
+            SessionStep::Wait { blocker, .. } => blocker,
+            step => panic!("{step:?}"),
         }
-        (host.next_step(&input(last + 1)), host)
     };
-    sent(beat(&mut (2..32), |_| 9).0);
-    // A view that is far behind, but moves; and one that stood still only because nothing was committed.
-    sent(beat(&mut (2..100), |second| second / 20).0);
-    sent(beat(&mut (2..4).chain([100]), |_| 9).0);
-    let (step, mut host) = beat(&mut (2..=32), |_| 9);
-    let blocker = Some(SessionBlocker::ViewStalled);
+    assert_eq!(blocker_at(1000), None);
+    assert_eq!(blocker_at(6000), Some(SessionBlocker::NoVoters));
+}
+
+#[test]
+fn a_rebooted_host_takes_the_steps_of_a_fence_itself() {
+    let id = host_id(1);
+    let step_in = |cluster: &Cluster| {
+        let state = StoredSessionState::of(&cluster.view, id, |_| true);
+        closed().on_state_read(&state, &cluster.heard.voters, &at(1000))
+    };
+    let waits = SessionStep::Wait {
+        until_ms: 1200,
+        blocker: Some(SessionBlocker::Rebooted),
+    };
+    assert_eq!(step_in(&Cluster::with_hosts(1).with_silent_host(1, 5999)), waits);
+    let mut silent = Cluster::with_hosts(1).with_silent_host(1, 6000);
+    let SessionStep::Close(change) = step_in(&silent) else {
+        panic!("it does not close");
+    };
+    assert_eq!(change.puts, [Entry::Closing(id, Closing { epoch: Epoch::FIRST })]);
+    assert!(change.apply_to(&mut silent.view, 20));
+    assert_eq!(step_in(&silent), waits);
+    let first = sent(step_in(&silent.with_grants_run_out(1)));
     assert_eq!(
-        step,
-        SessionStep::Wait {
-            until_ms: 34_000,
-            blocker
-        }
+        (first.session.epoch.get(), first.change.expects[&Key::Closing(id)]),
+        (2, 20)
     );
-    sent(host.next_step(&SessionInput {
-        view_revision: 10,
-        ..at(34_000)
-    }));
-}
-
-#[test]
-fn a_slower_pace_waits_for_a_heartbeat_that_counted_under_it() {
-    let (slow, fast) = (timings(3000, 12_000, 16_000), timings(500, 2500, 4000));
-    let under = |timings, ms| SessionInput { timings, ..at(ms) };
-    let mut host = open();
-    assert_eq!(host.on_committed(20, &at(1010)), until(2000));
-    // Sent under the slow timings, but the next one still comes soon.
-    sent(host.next_step(&under(slow, 2000)));
-    assert_eq!(host.on_committed(21, &under(slow, 2010)), until(3000));
-    sent(host.next_step(&under(slow, 3000)));
-    assert_eq!(host.on_committed(22, &under(slow, 3010)), until(6000));
-    // A shorter interval applies at once.
-    sent(host.next_step(&under(fast, 6000)));
-    assert_eq!(host.on_committed(23, &under(fast, 6010)), until(6500));
-}
-
-#[test]
-fn the_lease_is_of_the_timings_that_the_heartbeat_was_sent_under() {
-    let tight = timings(1000, 4000, 5000);
-    assert_eq!(until_ms(10_000, &tight, true), 14_000);
-    assert_eq!(until_ms(10_000, &tight, false), 12_000);
-    assert_eq!(until_ms(10_000, &timings(500, 2500, 5500), false), 12_500);
+    assert!(first.change.voters.is_some() && first.change.deletes == [Key::Closing(id)]);
 }
 
 #[test]

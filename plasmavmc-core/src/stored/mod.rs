@@ -11,8 +11,8 @@ use std::mem;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, Decision, Device, DeviceReport, Environment, Heartbeat, HostId, HostRecord, Image,
-    ImageDigest, ImageName, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName,
+    BackupPlan, BackupTarget, Closing, Decision, Device, DeviceReport, Environment, Heartbeat, HostId, HostRecord,
+    Image, ImageDigest, ImageName, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName,
     PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber,
     VmRecord, VmStatus,
 };
@@ -39,6 +39,8 @@ stored! {
     HostRecord(HostId) = HostRecord, "/hosts/", "/record", in hosts.record;
     /// The host's right to write.
     Session(HostId) = Session, "/hosts/", "/session", in hosts.session;
+    /// The first step of a fence.
+    Closing(HostId) = Closing, "/hosts/", "/closing", in hosts.closing;
     Heartbeat(HostId) = Heartbeat, "/hosts/", "/heartbeat", in hosts.heartbeat;
     VmRecord(VmId) = VmRecord, "/vms/", "/record", in vms.record;
     Placement(VmId) = Placement, "/vms/", "/placement", in vms.placement;
@@ -121,6 +123,7 @@ impl Key {
             | Self::Certificate(_)
             | Self::Environment(_) => true,
             Self::Session(_)
+            | Self::Closing(_)
             | Self::Heartbeat(_)
             | Self::Placement(_)
             | Self::Status(_)

@@ -9,7 +9,8 @@ use plasmavmc_types::{
     ReadyCondition, VmId, VmRecord,
 };
 
-use crate::view::{ClusterView, VmView};
+use crate::stored::Key;
+use crate::view::{ClusterView, VmView, revision_of};
 use crate::vms::visible::{format_duration, is_fenced};
 use crate::vms::{ready, rules};
 
@@ -92,6 +93,20 @@ fn unconfirmed_host(view: &ClusterView, vm: VmId, needed: &VmView) -> Option<Hos
     let heartbeat = view.hosts.get(&other)?.heartbeat.as_ref()?;
     // A host that is back sends heartbeats before it corrects the statuses of its VMs.
     (heartbeat.revision < status.revision || heartbeat.value.usage.vms == 0).then_some(other)
+}
+
+/// Whether a VM that is about to start doubts the status of a dependency until this host writes a heartbeat.
+pub(crate) fn awaits_heartbeat(view: &ClusterView, host: HostId) -> bool {
+    let written = view.hosts.get(&host).and_then(|it| it.heartbeat.as_ref());
+    let is_doubted = |vm: VmId, dependency: &Dependency| {
+        let needed = view.vms.get(&dependency.vm);
+        needed.is_some_and(|needed| unconfirmed_host(view, vm, needed) == Some(host))
+    };
+    view.vm_records().any(|record| {
+        let mut dependencies = record.spec().depends_on.iter();
+        dependencies.any(|dependency| is_doubted(record.id(), dependency))
+            && revision_of(written) < view.revision_of(&Key::Status(record.id()))
+    })
 }
 
 /// Since when the dependency has been met.

@@ -158,7 +158,7 @@ fn liveness(view: &ClusterView, host: &HostView, heartbeat_age_ms: Option<u64>) 
         return (HostState::Fenced, "offline (fenced)".to_owned());
     }
     match heartbeat_age_ms {
-        Some(ago_ms) if ago_ms < terms::fence_timeout_ms(view, host) => (HostState::Alive, String::new()),
+        Some(ago_ms) if ago_ms < terms::fence_timeout_ms(&view.timings(), host) => (HostState::Alive, String::new()),
         Some(ago_ms) => (HostState::Silent, format!("last seen {} ago", format_duration(ago_ms))),
         None => (HostState::Silent, "no heartbeat received by this server yet".to_owned()),
     }

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plasmavmc_core::session::REFRESH_INTERVAL_MS;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::pools::AvailablePools;
 use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, RemoteStatus, StorageLocation, StorageUnresponsive};
@@ -42,8 +43,9 @@ const KIB_PER_MIB: u64 = 1024;
 /// Texts in a heartbeat are truncated to this length.
 const MAX_TEXT_BYTES: usize = 500;
 const MAX_LIST_LEN: usize = 64;
-/// Facts are collected again at this interval, and whenever one of them is known to have changed.
-const COLLECT_INTERVAL: Duration = Duration::from_secs(30);
+/// Facts are collected again at this interval, and whenever one of them is known to have changed. That is just before the
+/// next heartbeat is due, so that the new free space does not cost one more.
+const COLLECT_INTERVAL: Duration = Duration::from_millis(REFRESH_INTERVAL_MS - 3000);
 /// Interval of the checks for due probes of shared pools, and for new links: people who create a bridge want to start a
 /// VM on it at once.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,29 +1,33 @@
-//! The connection to the guard. It sends the guard the lease deadline after every committed heartbeat, and receives
-//! which VMs the guard has frozen.
+//! The connections to the guard. One sends it the deadline after every renewal, on the thread of the leases. The other
+//! starts guards, and receives which VMs they have frozen.
 //!
 //! ```text
-//!   heartbeat committed --> deadline --> guard
+//!   lease renewed --> deadline --> guard
 //!   VM frozen, because the deadline passed or the guard has just started --> event of the guard --> the loop of `vms`
 //!   connection breaks: the guard died. It is restarted at once, and gets the deadline again. While that fails, the
-//!   heartbeat task knows since when there is no guard.
+//!   leases know since when there is no guard.
 //! ```
 //! The deadline is sent over the guard's socket, not through a file, so it is lost when the guard dies. A new guard has
 //! no deadline, which is the safe state.
 //!
-//! Must never: send a deadline that is later than the last committed heartbeat allows.
+//! Must never: send a deadline that is later than the lease.
 
 use std::time::Duration;
 
-use plasmavmc_core::session::{HostRights, Lease};
+use plasmavmc_core::leases::{GuardState, Lease};
+use plasmavmc_core::session::HostRights;
 use plasmavmc_guard::client::{CallError, Client, GuardEvents};
 use plasmavmc_guard::wire::{ChildInfo, GuardEvent, GuardStatus};
 use plasmavmc_kvm::machine::SharedHypervisor;
 use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::boottime_ms;
+use plasmavmc_store::task::{self, send_if_changed};
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::vms::HostEvent;
+use crate::leases::LeaseService;
 
 /// Pause after a failed attempt to start a guard.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -34,7 +38,7 @@ pub struct GuardHealth {
     /// Whether the guard can be relied on to act in time.
     pub is_realtime: bool,
     /// Since when no guard runs, and why.
-    pub outage: Option<(Instant, String)>,
+    pub outage: Option<(u64, String)>,
     /// What went wrong with the last call to a guard that still exists.
     pub hang: Option<String>,
 }
@@ -57,7 +61,7 @@ impl GuardHealth {
     pub fn initial() -> Self {
         Self {
             is_realtime: false,
-            outage: Some((Instant::now(), "the guard has not responded yet".to_owned())),
+            outage: Some((boottime_ms(), "the guard has not responded yet".to_owned())),
             hang: None,
         }
     }
@@ -65,7 +69,7 @@ impl GuardHealth {
 
 pub struct GuardLink {
     pub kvm: SharedHypervisor,
-    pub rights: watch::Receiver<HostRights>,
+    pub leases: LeaseService,
     pub event_sender: mpsc::Sender<HostEvent>,
     pub guard: watch::Sender<GuardHealth>,
     pub stop: CancellationToken,
@@ -80,12 +84,24 @@ enum GuardDisconnect {
 }
 
 impl GuardLink {
-    pub async fn run(mut self) {
-        let stop = self.stop.clone();
-        stop.run_until_cancelled(self.reconnect_loop()).await;
+    pub async fn run(self) {
+        let (failures, failed) = mpsc::channel(1);
+        let deadlines = send_deadlines(self.kvm.clone(), self.leases.rights.subscribe(), failures);
+        let _deadlines = AbortOnDropHandle::new(self.leases.runtime.spawn(task::boxed(deadlines)));
+        self.stop.run_until_cancelled(self.reconnect_loop(failed)).await;
     }
 
-    async fn reconnect_loop(&mut self) {
+    fn change_health(&self, change: impl FnOnce(&mut GuardHealth)) {
+        self.guard.send_modify(change);
+        let health = self.guard.borrow().clone();
+        let state = GuardState {
+            is_timely: health.is_realtime,
+            gone_since_ms: health.outage.map(|(since_ms, _)| since_ms),
+        };
+        send_if_changed(&self.leases.guard, state);
+    }
+
+    async fn reconnect_loop(&self, mut failed: mpsc::Receiver<CallError>) {
         let mut has_logged = false;
         loop {
             if !has_logged {
@@ -94,9 +110,8 @@ impl GuardLink {
             match self.kvm.guard_client.subscribe().await {
                 Ok((client, events)) => {
                     has_logged = false;
-                    self.guard
-                        .send_modify(|health| (health.outage, health.hang) = (None, None));
-                    match self.serve_connection(&client, events).await {
+                    self.change_health(|health| (health.outage, health.hang) = (None, None));
+                    match self.serve_connection(&client, events, &mut failed).await {
                         GuardDisconnect::Stopping => return,
                         GuardDisconnect::GuardDied => tracing::warn!("the guard exited; a new guard will take over"),
                         GuardDisconnect::Call(error) => {
@@ -107,8 +122,7 @@ impl GuardLink {
                 Err(error) => {
                     let why = error_chain(&error);
                     self.update_outage(&why);
-                    self.guard
-                        .send_modify(|health| health.hang = health.outage.is_none().then(|| why.clone()));
+                    self.change_health(|health| health.hang = health.outage.is_none().then(|| why.clone()));
                     if !std::mem::replace(&mut has_logged, true) {
                         tracing::error!("{}", self.guard.borrow().warning().unwrap_or(why));
                     }
@@ -121,17 +135,24 @@ impl GuardLink {
     /// A guard that hangs is not gone: the VMs it holds still execute, and must not be started elsewhere because of it.
     fn update_outage(&self, why: &str) {
         let is_gone = self.kvm.guard_client.is_guard_gone();
-        self.guard.send_modify(|health| {
-            let since = health.outage.as_ref().map_or_else(Instant::now, |(since, _)| *since);
+        self.change_health(|health| {
+            let since = health.outage.as_ref().map_or_else(boottime_ms, |(since, _)| *since);
             health.outage = is_gone.then(|| (since, why.to_owned()));
         });
     }
 
-    async fn serve_connection(&mut self, client: &Client, mut events: GuardEvents) -> GuardDisconnect {
-        let mut last_sent: Option<Lease> = None;
+    async fn serve_connection(
+        &self,
+        client: &Client,
+        mut events: GuardEvents,
+        failed: &mut mpsc::Receiver<CallError>,
+    ) -> GuardDisconnect {
         // The deadline comes first: the VMs that a guard finds at its start are frozen until it arrives.
-        if let Err(lost) = self.send_lease(client, &mut last_sent).await {
-            return lost;
+        let lease = self.leases.rights.borrow().lease;
+        if let Some(lease) = lease
+            && let Err(error) = send_deadline(client, lease).await
+        {
+            return GuardDisconnect::Call(error);
         }
         match client.status().await {
             Ok(status) => self.report_guard_priority(&status),
@@ -148,10 +169,7 @@ impl GuardLink {
         }
         loop {
             let outcome = tokio::select! {
-                changed = self.rights.changed() => match changed {
-                    Ok(()) => self.send_lease(client, &mut last_sent).await,
-                    Err(_) => return GuardDisconnect::Stopping,
-                },
+                Some(error) = failed.recv() => return GuardDisconnect::Call(error),
                 event = events.next() => match event {
                     Some(GuardEvent::Frozen(held)) => self.report_frozen(held).await,
                     Some(GuardEvent::Exited(_)) => Ok(()),
@@ -162,20 +180,6 @@ impl GuardLink {
                 return lost;
             }
         }
-    }
-
-    async fn send_lease(&mut self, client: &Client, last_sent: &mut Option<Lease>) -> Result<(), GuardDisconnect> {
-        let Some(lease) = self.rights.borrow_and_update().lease else {
-            return Ok(());
-        };
-        if *last_sent == Some(lease) {
-            return Ok(());
-        }
-        *last_sent = Some(lease);
-        client
-            .extend_lease(lease.epoch, lease.until_ms)
-            .await
-            .map_err(GuardDisconnect::Call)
     }
 
     async fn report_frozen(&self, held: ChildInfo) -> Result<(), GuardDisconnect> {
@@ -194,11 +198,43 @@ impl GuardLink {
             .collect();
         let is_punctual = obstacles.is_empty();
         let was = self.guard.borrow().is_realtime;
-        self.guard.send_modify(|health| health.is_realtime = is_punctual);
+        self.change_health(|health| health.is_realtime = is_punctual);
         if was != is_punctual || !is_punctual {
             tracing::info!(is_punctual, obstacles = obstacles.join("; "), "the guard");
         }
     }
+}
+
+/// Sends each new deadline. It starts no guard and logs nothing, because both may wait for a disk.
+async fn send_deadlines(
+    kvm: SharedHypervisor,
+    mut rights: watch::Receiver<HostRights>,
+    failures: mpsc::Sender<CallError>,
+) {
+    let mut connection = None;
+    while rights.changed().await.is_ok() {
+        let Some(lease) = rights.borrow_and_update().lease else {
+            continue;
+        };
+        // The guard may have been replaced since the last time.
+        if let Some(client) = &connection
+            && send_deadline(client, lease).await.is_ok()
+        {
+            continue;
+        }
+        // A guard that starts later gets the deadline from the other connection.
+        connection = kvm.guard_client.connect().ok();
+        if let Some(client) = &connection
+            && let Err(error) = send_deadline(client, lease).await
+        {
+            // One failure that waits is enough.
+            let _ = failures.try_send(error);
+        }
+    }
+}
+
+async fn send_deadline(client: &Client, lease: Lease) -> Result<(), CallError> {
+    client.extend_lease(lease.epoch, lease.until_ms).await
 }
 
 fn is_frozen(held: &ChildInfo) -> bool {

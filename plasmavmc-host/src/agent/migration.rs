@@ -14,15 +14,14 @@ use std::os::unix::net::UnixStream as StdStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use chainfire::kv::Kv;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
-use plasmavmc_core::session::HostRights;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::{Machine, MachineDescription, MachineError, MigrationStats, OutgoingMigration};
 use plasmavmc_proto::node::{DescribeMachineRequest, DescribeMachineResponse, Memory};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::clock::boottime_ms;
-use plasmavmc_store::{Cache, peers, task};
+use plasmavmc_store::{Cache, Transaction, commit, peers, task};
 use plasmavmc_types::{Migration, MigrationSide, VmId};
 use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -56,7 +55,7 @@ pub enum MigrationError {
 pub struct MigrationLink {
     pub cache: Cache,
     pub tls: Arc<ClientConfig>,
-    pub rights: watch::Receiver<HostRights>,
+    pub kv: Arc<dyn Kv>,
     pub vm: VmId,
     pub migration: Migration,
 }
@@ -119,7 +118,7 @@ impl MigrationLink {
             tokio::select! {
                 () = write_chunks(answers, writer) => {}
                 () = link.wait_until_ended() => {}
-                () = link.wait_for_lease_expiry() => {}
+                () = link.wait_until_store_fails() => {}
             }
         }));
         let outgoing = OutgoingMigration {
@@ -131,13 +130,20 @@ impl MigrationLink {
     }
 
     /// Without the store, a guest whose memory has been sent could resume on neither host.
-    async fn wait_for_lease_expiry(&self) {
-        loop {
-            let left_ms = self.rights.borrow().lease_left_ms(boottime_ms());
-            if left_ms == 0 {
-                return;
+    async fn wait_until_store_fails(&self) {
+        let timings = self.cache.read(ClusterView::timings);
+        let pause = Duration::from_millis(timings.heartbeat_ms);
+        // A lease says nothing about that, so this commits nothing, again and again.
+        let commits = || async {
+            while commit(&*self.kv, Transaction::new()).await.is_err() {
+                sleep(pause / 4).await;
             }
-            sleep(Duration::from_millis(left_ms)).await;
+        };
+        while timeout(Duration::from_millis(timings.freeze_after_ms), commits())
+            .await
+            .is_ok()
+        {
+            sleep(pause).await;
         }
     }
 

@@ -3,8 +3,8 @@
 //! ```text
 //!   instance             which boot of which machine this is
 //!   hardware             distinguishes this machine from another one with a copy of its disk
-//!   heartbeat            opens the session and sends heartbeats, with what this host has (inventory)
-//!   lease                sends the guard the deadline of leased VMs after every committed heartbeat
+//!   heartbeat            opens the session and writes heartbeats, with what this host has (inventory)
+//!   lease                sends the guard the deadline of leased VMs after every renewal
 //!   vms                  the loop: stored and local state -> core::reconcile -> QEMU and transactions
 //!   shutdown             a shutdown of this host without a quorum
 //!   prepare              what a VM needs before its QEMU is started
@@ -44,12 +44,6 @@ mod prepare;
 mod probe;
 mod referenced_files;
 mod shutdown;
-
-/// Wakes the receivers only if the value is new.
-pub fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
-    sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
-}
-
 #[cfg(test)]
 mod tests;
 mod vms;
@@ -83,6 +77,7 @@ pub use plasmavmc_disks::replicas::Keepers;
 pub(crate) use ports::blocked_ports;
 pub use shutdown::LocalShutdown;
 
+use crate::leases::LeaseService;
 use claims::Claimant;
 use cluster_pools::ClusterPools;
 use hardware::HardwareIds;
@@ -161,7 +156,10 @@ pub struct HostAgentDeps {
     pub voters: watch::Receiver<usize>,
     /// For connections to other servers.
     pub tls: Arc<ClientConfig>,
-    /// Runs the heartbeats and renews the lease, whatever blocks the other threads.
+    pub leases: LeaseService,
+    /// Since when the loop of the VMs has been busy with one turn, so that a hang is noticed.
+    pub vm_loop: watch::Sender<Option<tokio::time::Instant>>,
+    /// Runs the session, whatever blocks the other threads.
     pub control: tokio::runtime::Handle,
     pub stop: CancellationToken,
 }
@@ -209,7 +207,7 @@ impl HostAgent {
         let stop = deps.stop.child_token();
         let unfinished = stop.clone().drop_guard();
         let instance = HostInstance::load(&deps.config.instance_file, instance::boot_id()?, HardwareIds::detect())?;
-        let (rights, rights_rx) = watch::channel(HostRights::default());
+        let rights_rx = deps.leases.rights.subscribe();
         let pools = ClusterPools::load(&deps.config);
         let (provisioner, networking) = open_provisioner(&deps, &instance, &pools, &stop).await?;
         let (disks, consoles) = start_disk_manager(&deps, &provisioner, &stop);
@@ -219,6 +217,7 @@ impl HostAgent {
         let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), pools, host, &instance, usage_rx, &stop);
         let (load, load_rx) = watch::channel(inventory.initial_payload().await);
         let (guard, guard_rx) = watch::channel(GuardHealth::initial());
+        let (refusal, session_refusal) = watch::channel(None);
         let heartbeats = HeartbeatTask {
             host,
             instance,
@@ -226,11 +225,12 @@ impl HostAgent {
             cache: cache.clone(),
             capacity: deps.config.capacity.local_capacity(),
             payload: load_rx,
-            rights,
-            refusal: watch::Sender::default(),
+            leases: deps.leases.clone(),
+            refusal,
             guard: guard_rx,
             stop: stop.clone(),
             last_warning: None,
+            stored: None,
         };
         let installer = GuestAgentInstaller::new(provisioner.config.guest_agent.clone());
         let (vms, events) = VmManager::new(vms::VmManagerDeps {
@@ -240,6 +240,7 @@ impl HostAgent {
             provisioner: Arc::clone(&provisioner),
             rights: rights_rx.clone(),
             voters: deps.voters,
+            busy_since: deps.vm_loop,
             tls: deps.tls,
             usage,
             consoles: consoles.clone(),
@@ -249,29 +250,27 @@ impl HostAgent {
         });
         let link = GuardLink {
             kvm: provisioner.kvm.clone(),
-            rights: rights_rx.clone(),
+            leases: deps.leases,
             event_sender: vms.event_sender(),
             guard,
             stop: stop.clone(),
         };
-        let (event_sender, session_refusal) = (vms.event_sender(), heartbeats.refusal.subscribe());
         let session = deps.control.spawn(task::boxed(run_session_tasks(link, heartbeats)));
         let inventory = task::spawn(inventory.run(load, stop.clone()));
-        let tasks = vec![networking, session, inventory, task::spawn(vms.run(events))];
         unfinished.disarm();
         Ok(Self {
             images: provisioner.images.clone(),
-            volumes: PoolVolumes::new(&provisioner, event_sender.clone()),
+            volumes: PoolVolumes::new(&provisioner, vms.event_sender()),
             consoles,
             installer,
             keepers,
             disks,
-            local_shutdown: LocalShutdown(event_sender),
+            local_shutdown: LocalShutdown(vms.event_sender()),
             rights: rights_rx,
             session_refusal,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
-            tasks,
+            tasks: vec![networking, session, inventory, task::spawn(vms.run(events))],
         })
     }
 

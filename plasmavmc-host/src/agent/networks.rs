@@ -377,7 +377,7 @@ impl NetworkReconciler {
             let desired = self.desired_state().await;
             let is_due = retry.is_some_and(|retry| Instant::now() >= retry);
             // An earlier server may have left what no VM needs any more. An old view may lack VMs that do need it.
-            let is_first = !has_applied && self.cache.listening_revision().is_some();
+            let is_first = !has_applied && self.cache.has_caught_up();
             if is_first || is_due || desired != self.state.borrow().desired_state {
                 has_applied = true;
                 let outcome = self.net.apply(&desired).await.map_err(|error| error_chain(&error));

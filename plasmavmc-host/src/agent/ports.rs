@@ -4,21 +4,23 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
-use plasmavmc_core::ports::{ProbeRounds, ProbeTarget, probe_targets};
+use plasmavmc_core::ports::{ProbeRounds, ProbeTarget, is_in_contact, probe_targets};
+use plasmavmc_core::quorum::VoterReports;
 use plasmavmc_kvm::storage_daemon::{ReplicaError, listen_for_probes};
 use plasmavmc_net::{UdpResponder, probe_udp};
 use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::task::send_if_changed;
 use plasmavmc_store::{Cache, task};
 use plasmavmc_types::{Address, HostId, HostPort, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::AgentConfig;
 use super::networks::AddressCache;
-use super::{AgentConfig, send_if_changed};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Long enough for TCP to repeat a lost packet.
@@ -82,10 +84,13 @@ impl PortProber {
             ticks.tick().await;
             self.answer_probes().await;
             send_if_changed(&sender, self.status.clone());
-            let targets = rounds.next_round(self.cache.read(|view| probe_targets(view, self.host)));
+            let voters = self.cache.heartbeat_ages(Instant::now()).voters;
+            let targets = rounds.next_round(self.cache.read(|view| probe_targets(view, &voters, self.host)));
             let own = self.udp.as_ref().map(|(address, _)| *address);
-            let failed = probe_all(targets, own, &mut self.addresses).await;
-            self.status.report.blocked = rounds.record_round(&failed);
+            let failed = probe_all(targets, own, &voters, &mut self.addresses).await;
+            self.status.report.blocked = self.cache.read_with_heartbeats(Instant::now(), |view, ages| {
+                rounds.record_round(&failed, |host| is_in_contact(view, &ages, host))
+            });
             send_if_changed(&sender, self.status.clone());
         }
     }
@@ -135,12 +140,17 @@ impl PortProber {
 }
 
 /// Returns the targets that did not answer.
-async fn probe_all(targets: Vec<ProbeTarget>, own: Option<Ipv4Addr>, addresses: &mut AddressCache) -> Vec<ProbeTarget> {
+async fn probe_all(
+    targets: Vec<ProbeTarget>,
+    own: Option<Ipv4Addr>,
+    voters: &VoterReports,
+    addresses: &mut AddressCache,
+) -> Vec<ProbeTarget> {
     let mut probes = Vec::new();
     for target in targets {
         // A name that does not resolve is not the fault of a firewall.
         if let Some(ip) = addresses.resolve(target.address.clone()).await {
-            probes.push(async move { (probe(&target, own, ip).await == Some(false)).then_some(target) });
+            probes.push(async move { (probe(&target, own, ip, voters).await == Some(false)).then_some(target) });
         }
     }
     join_all(probes).await.into_iter().flatten().collect()
@@ -148,9 +158,11 @@ async fn probe_all(targets: Vec<ProbeTarget>, own: Option<Ipv4Addr>, addresses: 
 
 /// Tries the ports of the hosts that are online now. Returns how many there are, and those that fail twice.
 pub async fn blocked_ports(cache: &Cache, host: HostId) -> (usize, Vec<HostPort>) {
+    let voters = cache.heartbeat_ages(Instant::now()).voters;
     let (targets, own) = cache.read(|view| {
-        let mut targets = probe_targets(view, host);
-        targets.retain(|it| view.open_session_epoch(it.port.host).is_some());
+        let mut targets = probe_targets(view, &voters, host);
+        // That port fails only while its server listens, and a witness has no session.
+        targets.retain(|it| it.port.purpose == PortPurpose::Leases || view.open_session_epoch(it.port.host).is_some());
         let record = view
             .host_record(host)
             .filter(|_| view.port_report(host).is_some_and(|it| it.answers_udp));
@@ -161,21 +173,28 @@ pub async fn blocked_ports(cache: &Cache, host: HostId) -> (usize, Vec<HostPort>
         Some(Some(IpAddr::V4(own))) => Some(own),
         _ => None,
     };
-    let failed = probe_all(targets, own, &mut addresses).await;
-    let failed = probe_all(failed, own, &mut addresses).await;
+    let failed = probe_all(targets, own, &voters, &mut addresses).await;
+    let failed = probe_all(failed, own, &voters, &mut addresses).await;
     (count, failed.into_iter().map(|it| it.port).collect())
 }
 
 /// Whether the port answers. `None`: this host cannot try it.
-async fn probe(target: &ProbeTarget, own: Option<Ipv4Addr>, ip: IpAddr) -> Option<bool> {
+async fn probe(target: &ProbeTarget, own: Option<Ipv4Addr>, ip: IpAddr, voters: &VoterReports) -> Option<bool> {
     let udp_port = match target.port.purpose {
         PortPurpose::PrivateNetworks => VXLAN_PORT,
         PortPurpose::EncryptedNetworks => WIREGUARD_PORT,
-        PortPurpose::Cluster | PortPurpose::Replicas => {
-            let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(target.address.as_str())).await;
-            return Some(matches!(connected, Ok(Ok(_))));
+        PortPurpose::Cluster | PortPurpose::Replicas => return Some(accepts_tcp(&target.address).await),
+        // The leases try it all the time. It is not the port's fault if no server runs there.
+        PortPurpose::Leases if voters.is_silent_member(target.address.as_str()) => {
+            return accepts_tcp(&target.address).await.then_some(false);
         }
+        PortPurpose::Leases => return Some(true),
     };
     let own = own.filter(|_| ip.is_ipv4())?;
     Some(probe_udp(own, SocketAddr::new(ip, udp_port), PROBE_TIMEOUT).await)
+}
+
+async fn accepts_tcp(address: &Address) -> bool {
+    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address.as_str())).await;
+    matches!(connected, Ok(Ok(_)))
 }

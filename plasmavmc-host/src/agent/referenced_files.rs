@@ -11,7 +11,7 @@ use plasmavmc_store::Cache;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Limits for the number of files and the length of their paths, because they are part of a heartbeat every second. VMs
+/// Limits for the number of files and the length of their paths, because they are part of each heartbeat. VMs
 /// that name other files are not leased.
 const MAX_FILES: usize = 32;
 const MAX_PATH_BYTES: usize = 255;

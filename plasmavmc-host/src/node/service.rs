@@ -410,9 +410,10 @@ impl Node for NodeService {
     async fn listening(&self, _: Request<ListeningRequest>) -> RpcResult<ListeningResponse> {
         let member = self.local.node.member().map_err(ApiError::from)?;
         let refusal = self.local.session_refusal.as_ref().and_then(|why| why.borrow().clone());
+        let ages = self.local.backend.cache.heartbeat_ages(tokio::time::Instant::now());
         Ok(Response::new(ListeningResponse {
             cluster_id: member.cluster_id().to_owned(),
-            since_revision: self.local.backend.cache.listening_revision(),
+            since_revision: ages.voters.since_revision,
             now_ms: plasmavmc_store::clock::wall_ms(),
             session_refusal: member.disk_hang().or(refusal),
             revision: self.local.backend.read_view(|view| view.revision),

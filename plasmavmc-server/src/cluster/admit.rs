@@ -158,7 +158,7 @@ mod tests {
                 let existing = HostView {
                     record: Some(Stored::new(record.clone(), 1)),
                     session: session.map(|session| Stored::new(session, 1)),
-                    heartbeat: None,
+                    ..HostView::default()
                 };
                 view.hosts.insert(record.id(), existing);
             };

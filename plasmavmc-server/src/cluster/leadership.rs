@@ -2,13 +2,18 @@
 //! members. They stay correct when the member restarts within the process.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use chainfire::node::{Node, NodePhase};
 use chainfire::types::WatchReceiver;
-use plasmavmc_host::agent::send_if_changed;
-use plasmavmc_store::task;
+use plasmavmc_core::leases::LeaseStatus;
+use plasmavmc_store::task::{self, send_if_changed};
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+/// A server that has just started has its first answers sooner.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 
 /// Follows the member until `stop`, then reports that it does not lead.
 pub fn watch_leadership(node: Node, stop: CancellationToken) -> watch::Receiver<bool> {
@@ -50,6 +55,25 @@ pub fn watch_member_addresses(node: Node, stop: CancellationToken) -> watch::Rec
         stop.run_until_cancelled(for_each_role_state(&node, on_state)).await;
     });
     addresses
+}
+
+/// A leader whose datagrams get no answer can fence nobody, and has frozen its own VMs. So it has to give way.
+pub async fn avoid_leading_without_voters(node: Node, mut leases: watch::Receiver<LeaseStatus>) {
+    let set_cut_off = |is_cut_off| {
+        if let Ok(member) = node.member() {
+            member.leader_contact().set_controller_cut_off(is_cut_off);
+        }
+    };
+    while leases.wait_for(|status| !status.has_voters).await.is_ok() {
+        // Again and again, because the member may restart.
+        while timeout(CUT_OFF_AFTER, leases.wait_for(|status| status.has_voters))
+            .await
+            .is_err()
+        {
+            set_cut_off(true);
+        }
+        set_cut_off(false);
+    }
 }
 
 /// What a member reports about itself and the cluster.

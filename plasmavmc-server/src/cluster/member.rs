@@ -4,11 +4,12 @@
 //! Must never: accept a connection on the cluster port from anybody but a host of the cluster.
 //!
 //! ```text
-//!   start   member -> cluster port -> cache -> controller -> host agent -> exposed ports
+//!   start   member -> cluster port -> cache -> leases -> controller -> host agent -> exposed ports
 //!   stop    exposed ports -> controller -> host agent (QEMUs keep running) -> cluster port -> member
 //! ```
 
 use std::collections::BTreeMap;
+use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use plasmavmc_api::{ApiError, Backend, Member, MemberInner, workflows};
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_host::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool, OvercommitPolicy};
 use plasmavmc_host::devices::HostDevices;
+use plasmavmc_host::leases::{LeaseDeps, LeaseService, ResolvedAddresses};
 use plasmavmc_host::node;
 use plasmavmc_host::node::{LocalNodeInner, NodeService};
 use plasmavmc_host::operations;
@@ -46,13 +48,12 @@ use tonic::service::Routes;
 
 use super::endpoint::MemberEndpoint;
 use super::identity::{HostIdentity, IdentityError};
-use super::reachability::RaftPeerClient;
 use super::{host_addresses, leadership, rotate};
 use crate::alerts::Alerter;
 use crate::certificate::CertificateTasks;
 use crate::config::{Config, PoolKind};
-use crate::control::{Controller, ControllerPeers};
-use crate::listen::bind_port;
+use crate::control::Controller;
+use crate::listen::{bind_lease_port, bind_port};
 
 /// Maximum connections from other servers. Each has a few, plus one per forwarded guest connection: the API limits
 /// those to fewer than this, so the store always has capacity.
@@ -62,7 +63,7 @@ const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Disk space that VM images must leave to the store.
 const DISK_RESERVE_BYTES: u64 = 64 << 20;
 /// Calls that are served to every host with a certificate. A server that is behind does not know all hosts, and catches
-/// up only with these. The last one precedes a failover.
+/// up only with these. The last one says why a host is offline.
 const MEMBERSHIP_EXEMPT_METHODS: [&str; 6] = [
     "/chainfire.Raft/Append",
     "/chainfire.Raft/InstallSnapshot",
@@ -81,6 +82,8 @@ const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_millis(600);
 pub enum MemberError {
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error("cannot listen on the cluster port for UDP, which leases need: {0}")]
+    LeasePort(std::io::Error),
     #[error("failed to start the store: {0}")]
     Store(#[from] StartError),
     #[error(
@@ -112,6 +115,10 @@ pub struct MemberStarter {
     pub raft: tokio::runtime::Handle,
     /// The threads of the session, the controller and the cache. Nothing on them opens a pool or starts a program.
     pub control: tokio::runtime::Handle,
+    /// The thread of the leases, on which nothing waits for a disk.
+    pub leases: tokio::runtime::Handle,
+    /// See [`HostAgentDeps::vm_loop`].
+    pub vm_loop: watch::Sender<Option<Instant>>,
     pub store_metrics: Arc<chainfire::metrics::Metrics>,
     /// Shared by all ports.
     pub host_addresses: HostAddresses,
@@ -146,6 +153,8 @@ pub struct StartedStore {
     voters: watch::Receiver<usize>,
     commits: Arc<CommitLatency>,
     listener: TcpListener,
+    lease_socket: UdpSocket,
+    resolved: watch::Receiver<ResolvedAddresses>,
     stop: CancellationToken,
 }
 
@@ -156,6 +165,8 @@ impl MemberStarter {
         let address = self.config.server.cluster_listen.to_string();
         let bound = self.raft.spawn(task::boxed(async move { bind_port(&address).await }));
         let listener = bound.await.map_err(|_| MemberError::ComponentStopped)??;
+        let address = listener.local_addr().map_err(MemberError::LeasePort)?;
+        let lease_socket = bind_lease_port(address).await.map_err(MemberError::LeasePort)?;
         let options = NodeOptions {
             directory: self.config.directories.chainfire.clone(),
             name: self.identity.name.to_string(),
@@ -172,7 +183,8 @@ impl MemberStarter {
         let stop = CancellationToken::new();
         let _control = self.control.enter();
         let members = leadership::watch_member_addresses(node.clone(), stop.clone());
-        let resolving = host_addresses::follow(members, self.host_addresses.clone());
+        let (published, resolved) = watch::channel(ResolvedAddresses::new());
+        let resolving = host_addresses::follow(members, self.host_addresses.clone(), published);
         task::spawn(stop.clone().run_until_cancelled_owned(resolving));
         Ok(StartedStore {
             kv: Arc::new(TimedKv::new(Arc::new(node.kv()), Arc::clone(&commits))),
@@ -182,6 +194,8 @@ impl MemberStarter {
             node,
             commits,
             listener,
+            lease_socket,
+            resolved,
             stop,
         })
     }
@@ -192,7 +206,7 @@ impl MemberStarter {
         let cache = self.start_cache(&joined, &stop_cache);
         joined.kv = Arc::new(ForwardCompatKv::new(joined.kv, cache.clone()));
         let controller = self.start_controller(&joined, &cache, stop_controller.clone());
-        let agent = match self.start_agent(&joined, &cache).await {
+        let agent = match self.start_leases_and_agent(&joined, &cache).await {
             Ok(agent) => agent,
             Err(error) => {
                 stop_controller.cancel();
@@ -284,18 +298,35 @@ impl MemberStarter {
 
     fn start_controller(&self, joined: &StartedStore, cache: &Cache, stop: CancellationToken) -> Controller {
         let node = joined.node.clone();
-        let others = ControllerPeers {
-            local_host: self.identity.host_id,
-            members: Arc::new(RaftPeerClient { node }),
+        let report_alive = move || {
+            if let Ok(member) = node.member() {
+                member.leader_contact().controller_tick();
+            }
         };
         let _control = self.control.enter();
         Controller::start(
             Arc::clone(&joined.kv),
             cache.clone(),
             joined.leadership.clone(),
-            others,
+            report_alive,
             stop,
         )
+    }
+
+    fn start_leases(&self, joined: &StartedStore, cache: &Cache) -> std::io::Result<LeaseService> {
+        LeaseService::start(LeaseDeps {
+            host: self.identity.host_id,
+            socket: joined.lease_socket.try_clone()?,
+            tls: joined.endpoint.tls.clone(),
+            kv: Arc::clone(&joined.kv),
+            cache: cache.clone(),
+            membership: joined.node.logged_membership(),
+            resolved: joined.resolved.clone(),
+            leadership: joined.leadership.clone(),
+            control: self.control.clone(),
+            runtime: self.leases.clone(),
+            stop: joined.stop.clone(),
+        })
     }
 
     fn build_local_node(
@@ -344,7 +375,15 @@ impl MemberStarter {
         PackageInstaller::new(&self.config.directories.state, self.kvm.clone(), policy)
     }
 
-    async fn start_agent(&self, joined: &StartedStore, cache: &Cache) -> Result<Option<HostAgent>, MemberError> {
+    async fn start_leases_and_agent(
+        &self,
+        joined: &StartedStore,
+        cache: &Cache,
+    ) -> Result<Option<HostAgent>, MemberError> {
+        let leases = self.start_leases(joined, cache).map_err(MemberError::LeasePort)?;
+        let avoid = leadership::avoid_leading_without_voters(joined.node.clone(), leases.status());
+        self.control
+            .spawn(task::boxed(joined.stop.clone().run_until_cancelled_owned(avoid)));
         let Some(kvm) = &self.kvm else {
             return Ok(None);
         };
@@ -356,6 +395,8 @@ impl MemberStarter {
             config: agent_config(&self.config),
             voters: joined.voters.clone(),
             tls: Arc::clone(&joined.endpoint.tls.client_config),
+            leases,
+            vm_loop: self.vm_loop.clone(),
             control: self.control.clone(),
             stop: CancellationToken::new(),
         };

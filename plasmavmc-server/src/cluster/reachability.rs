@@ -1,20 +1,14 @@
-//! Asks other members whether they are serving, and since which revision they have observed every commit.
+//! Asks other members whether they are serving.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use chainfire::node::Node;
 use chainfire::proto::StatusRequest;
 use chainfire::proto::cluster_client::ClusterClient;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_proto::node::ListeningRequest;
-use plasmavmc_proto::node::node_client::NodeClient;
-use plasmavmc_types::Address;
-
-use crate::control::PeerProbe;
 
 /// A member that takes longer is of no use to a quorum.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -47,30 +41,4 @@ async fn is_serving(node: &Node, address: &str) -> bool {
     let status = tokio::time::timeout(RESPONSE_TIMEOUT, client.status(StatusRequest {})).await;
     // A member whose store is not open answers as well, and reports that.
     matches!(status, Ok(Ok(status)) if status.get_ref().cluster_id == member.cluster_id())
-}
-
-/// The other members, over the connections of the store.
-#[derive(Debug)]
-pub struct RaftPeerClient {
-    pub node: Node,
-}
-
-#[async_trait]
-impl PeerProbe for RaftPeerClient {
-    fn report_alive(&self) {
-        if let Ok(member) = self.node.member() {
-            member.leader_contact().controller_tick();
-        }
-    }
-
-    /// A server whose version lacks this call is treated as not knowing the revision.
-    async fn listening_since(&self, address: &Address) -> Option<u64> {
-        let member = self.node.member().ok()?;
-        let channel = member.peers().channel(address.as_str()).ok()?;
-        let answer = NodeClient::new(channel).listening(ListeningRequest {}).await.ok()?;
-        let answer = answer.into_inner();
-        // Revisions of another cluster mean nothing here.
-        let is_ours = answer.cluster_id == member.cluster_id();
-        answer.since_revision.filter(|_| is_ours)
-    }
 }

@@ -81,6 +81,7 @@ pub(super) async fn remove_found(place: &Member, candidate: &RemovableHost, is_d
         .expect_unchanged(Key::Session(id), candidate.session.as_ref())
         .delete(Key::HostRecord(id))
         .delete(Key::Session(id))
+        .delete(Key::Closing(id))
         .delete(Key::Heartbeat(id))
         .expect_unchanged(Key::DeviceReport(id), report.as_ref())
         .delete(Key::DeviceReport(id));
@@ -121,7 +122,10 @@ fn check_removable(
         .filter(|(_, vm)| vm.host() == Some(id))
         .map(|(vm, _)| view.vm_name(*vm))
         .collect();
-    let state = visible::host(view, heartbeat_ages, id).state;
+    let state = match visible::host(view, heartbeat_ages, id).state {
+        HostState::Silent if may_have_lease(view, heartbeat_ages, id) => HostState::Alive,
+        state => state,
+    };
     // If the operator confirms that the host is off permanently, none of its VMs runs there: they may start elsewhere.
     let is_dead = is_dead && state != HostState::Alive;
     if !placed.is_empty() && !is_dead {
@@ -152,6 +156,13 @@ fn check_removable(
             session: host_view.session,
         }),
     }
+}
+
+/// A server that the voters do not answer takes every host for silent.
+fn may_have_lease(view: &ClusterView, heartbeat_ages: &HeartbeatAges, host: HostId) -> bool {
+    let report = heartbeat_ages.voters.sessions.get(&host);
+    let silent_ms = report.and_then(|report| report.silent_ms);
+    view.open_session_epoch(host).is_some() && silent_ms < Some(view.timings().freeze_after_ms)
 }
 
 async fn raft_members(place: &Member) -> Result<Vec<chainfire::proto::Member>, ApiError> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use chainfire::kv::Consistency;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
-use plasmavmc_api::{ApiError, Member, health};
+use plasmavmc_api::{ApiError, Backend, Member, health};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups;
 use plasmavmc_core::failover::protection;
@@ -23,27 +23,28 @@ use super::{reachability, rotate};
 
 /// A quorum that takes longer to answer counts as none.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// A commit that takes more than this part of a lease causes a warning. At four times that, a leader hands over.
-const SLOW_COMMIT_FRACTION: f64 = 1.0 / 16.0;
+/// Commits that mostly take longer cause a warning. A failover needs five, one after the other.
+const SLOW_COMMIT_MS: f64 = 250.0;
 
 /// Returns the cluster status as visible in this scope.
 pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatus, ApiError> {
     let backend = &local_member.backend;
-    let confirmed = backend.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
-    let has_quorum = match tokio::time::timeout(QUORUM_TIMEOUT, confirmed).await {
-        Ok(Ok(answer)) => backend.wait_for_revision(answer.revision).await.is_ok(),
-        Ok(Err(_)) | Err(_) => false,
-    };
+    let (has_quorum, is_committing) = tokio::join!(
+        confirm_quorum(backend),
+        health::is_committing(local_member, QUORUM_TIMEOUT)
+    );
     let store = raft_status(local_member).await?;
     let witnesses = backend.cache.read(reachability::witness_addresses);
-    // Witnesses send no heartbeats, and without a quorum no heartbeat is committed.
+    // Witnesses have no leases, and without a quorum no host has one.
     let mut probed: Vec<_> = store.members.iter().map(|member| member.address.clone()).collect();
     probed.retain(|address| !has_quorum || witnesses.contains(address));
     let answering = reachability::reachable_members(&local_member.node, &probed).await;
-    let commit_latency_ms = local_member.commits.average_ms();
+    let commit_latency_ms = local_member.commits.median_ms();
     let refusing = local_member.health.refusing_members();
     let mut status = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let mut status = status_from_view(view, heartbeat_ages);
+        status.is_store_slow =
+            !(has_quorum && is_committing) && heartbeat_ages.voters.are_leases_granted(&view.timings());
         status.members = members(view, heartbeat_ages, &store);
         for member in &mut status.members {
             member.is_witness = witnesses.contains(&member.address);
@@ -94,6 +95,14 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     }));
     status.warnings = warnings;
     Ok(status)
+}
+
+async fn confirm_quorum(backend: &Backend) -> bool {
+    let confirmed = backend.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
+    match tokio::time::timeout(QUORUM_TIMEOUT, confirmed).await {
+        Ok(Ok(answer)) => backend.wait_for_revision(answer.revision).await.is_ok(),
+        Ok(Err(_)) | Err(_) => false,
+    }
 }
 
 fn problems(member: &Member, scope: &Scope, members: &[ClusterMember]) -> Vec<Problem> {
@@ -182,9 +191,10 @@ fn add_protection_status(
     // A witness has no heartbeats that could be late, so the calls to it must show that it cannot vote.
     let is_failing = |member: &ClusterMember| {
         let host = view.host_named(&member.name);
-        host.is_some_and(|host| {
-            heartbeat_ages.is_late(host, &view.timings()) || (member.is_witness && refusing.contains(&host))
-        })
+        heartbeat_ages.voters.is_silent_member(&member.address)
+            || host.is_some_and(|host| {
+                heartbeat_ages.is_late(host, &view.timings()) || (member.is_witness && refusing.contains(&host))
+            })
     };
     let voting = status.members.iter().filter(|member| member.role != "learner");
     let voting: Vec<Voter> = voting
@@ -270,7 +280,16 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
         .collect();
     let reachable = voters.iter().filter(|member| member.is_reachable).count();
     let needed = voters.len() / 2 + 1;
-    if !status.has_quorum {
+    if status.is_store_slow {
+        let on_this_host = match problem {
+            "" => String::new(),
+            problem => format!(" (on this host: {problem})"),
+        };
+        warnings.push(format!(
+            "the store is slow: changes wait, and your VMs run on. If this lasts, check the disks of the voters, and \
+             that they reach each other's cluster port by TCP{on_this_host}"
+        ));
+    } else if !status.has_quorum {
         warnings.push(format!(
             "no quorum: changes are blocked until {needed} of the {} voters are running and connected ({})",
             voters.len(),
@@ -296,11 +315,10 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
             voters.len()
         ));
     }
-    let lease_ms = status.freeze_after_ms as f64;
-    if status.commit_latency_ms > lease_ms * SLOW_COMMIT_FRACTION {
+    if status.commit_latency_ms > SLOW_COMMIT_MS {
         warnings.push(format!(
-            "a change takes {:.0} ms to commit, and a lease lasts {lease_ms:.0} ms: the disks or the network of the \
-             voters are too slow. Use faster ones, or increase the cluster timings",
+            "a change takes {:.0} ms to commit, which also delays a failover: the disks or the network of the voters \
+             are slow",
             status.commit_latency_ms
         ));
     }
@@ -354,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_that_come_near_the_lease_are_told_of() {
+    fn slow_commits_are_told_of() {
         let status = ClusterStatus {
             has_quorum: true,
             freeze_after_ms: 4000,
@@ -364,6 +382,19 @@ mod tests {
         let warnings = store_warnings(&status, "", "");
         assert!(
             warnings.iter().any(|warning| warning.contains("251 ms to commit")),
+            "{warnings:?}"
+        );
+    }
+
+    #[test]
+    fn a_slow_store_is_not_called_a_lost_quorum() {
+        let status = ClusterStatus {
+            is_store_slow: true,
+            ..ClusterStatus::default()
+        };
+        let warnings = store_warnings(&status, "", "");
+        assert!(
+            matches!(&warnings[..], [only] if only.contains("your VMs run on")),
             "{warnings:?}"
         );
     }

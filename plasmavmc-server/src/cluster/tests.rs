@@ -47,6 +47,8 @@ impl TestServer {
             kvm: None,
             raft: tokio::runtime::Handle::current(),
             control: tokio::runtime::Handle::current(),
+            leases: tokio::runtime::Handle::current(),
+            vm_loop: Default::default(),
             store_metrics: Arc::default(),
             host_addresses: Default::default(),
             stop_streams: stop.clone(),

@@ -1,7 +1,7 @@
 //! Changing the timings of the cluster while it runs.
 //!
-//! This is a single compare-and-set on the settings, without intermediate states. Every heartbeat names the timings
-//! under which it was sent, and its host is judged by those ([`plasmavmc_core::terms`]).
+//! This is a single compare-and-set on the settings, without intermediate states. Every host stores the terms
+//! of its leases, and is judged by those ([`plasmavmc_core::terms`]).
 //!
 //! Must never: store timings that do not fit each other, or change them while a host does not report the timings of its
 //! heartbeats.
@@ -104,7 +104,7 @@ fn to_api(timings: &Timings) -> ClusterTimings {
 pub fn hosts_with_old_timings(view: &ClusterView) -> Vec<HostTimings> {
     let behind = hosts_in_session(view).filter(|(_, host)| terms::has_outdated_terms(view, host));
     let reported = behind.filter_map(|(id, host)| {
-        let reported = terms::LeaseTerms::from_heartbeat(&host.heartbeat.as_ref()?.value);
+        let reported = host.stored_terms()?;
         Some(HostTimings {
             host: view.host_name(*id),
             freeze_after_ms: reported.lease_ms,

@@ -16,7 +16,6 @@
 
 mod housekeeping;
 mod step;
-mod uptimes;
 
 #[cfg(test)]
 mod tests;
@@ -25,15 +24,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
-use plasmavmc_core::failover::liveness::max_commit_gap_ms;
-use plasmavmc_types::HostId;
+use plasmavmc_core::failover::liveness::decide_fencing;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 pub use step::{PlanExecutionReport, execute_plan};
-pub use uptimes::PeerProbe;
 
 use housekeeping::Housekeeping;
 use plasmavmc_store::clock::{millis, wall_ms};
@@ -48,14 +45,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failure of the store.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The other members, which a controller asks in addition to the store.
-#[derive(Debug, Clone)]
-pub struct ControllerPeers {
-    /// This server's host, which is not asked.
-    pub local_host: HostId,
-    pub members: Arc<dyn PeerProbe>,
-}
-
 /// A running controller.
 #[derive(Debug)]
 pub struct Controller {
@@ -63,40 +52,26 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Runs until `stop` is cancelled; acts only while `leadership` is true.
+    /// Runs until `stop` is cancelled; acts only while `leadership` is true. Without `report_alive`, another member takes
+    /// over the leadership.
     pub fn start(
         kv: Arc<dyn Kv>,
         cache: Cache,
         leadership: watch::Receiver<bool>,
-        others: ControllerPeers,
+        report_alive: impl Fn() + Send + 'static,
         stop: CancellationToken,
     ) -> Self {
-        let known = uptimes::SharedUptimes::new();
-        let members = Arc::clone(&others.members);
         // In the task of the controller, so that it stops when a step blocks its thread or panics.
         let pulse = async move {
             loop {
-                members.report_alive();
+                report_alive();
                 tokio::time::sleep(PLAN_INTERVAL).await;
             }
         };
-        let poller = uptimes::UptimePoller {
-            local_host: others.local_host,
-            cache: cache.clone(),
-            members: others.members,
-            leadership: leadership.clone(),
-            shared: known.clone(),
-        };
-        let lead = ControlLoop {
-            kv,
-            cache,
-            leadership,
-            uptimes: known,
-        };
+        let lead = ControlLoop { kv, cache, leadership };
         let task = task::spawn(async move {
-            let both = async { tokio::join!(lead.run(), poller.run()) };
             tokio::select! {
-                _ = stop.run_until_cancelled(both) => {}
+                _ = stop.run_until_cancelled(lead.run()) => {}
                 () = pulse => {}
             }
         });
@@ -114,7 +89,6 @@ struct ControlLoop {
     kv: Arc<dyn Kv>,
     cache: Cache,
     leadership: watch::Receiver<bool>,
-    uptimes: uptimes::SharedUptimes,
 }
 
 impl ControlLoop {
@@ -137,13 +111,7 @@ impl ControlLoop {
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut housekeeping = Housekeeping::default();
         let mut last_revision = 0;
-        // When the last read that a majority confirmed was sent.
-        let mut confirmed: Option<Instant> = None;
         loop {
-            if self.any_host_silent() {
-                last_revision = 0;
-            }
-            let asked = (last_revision == 0).then(Instant::now);
             // The view must show everything that was committed before this term, and everything that this controller
             // committed.
             if let Err(problem) = self.wait_for_revision(last_revision).await {
@@ -151,15 +119,11 @@ impl ControlLoop {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            confirmed = asked.or(confirmed);
             let began = Instant::now();
             changes.borrow_and_update();
             let now_ms = wall_ms();
             let planned = self.cache.read_with_heartbeats(began, |view, mut heartbeat_ages| {
                 heartbeat_ages.leading_for_ms = Some(millis(began - leads_since));
-                heartbeat_ages.contact.quorum_age_ms = confirmed.map(|at| millis(began - at));
-                let own = heartbeat_ages.contact.listening_since_revision;
-                heartbeat_ages.contact.listening_since_revision = self.uptimes.min_listening_revision(own, view, began);
                 plasmavmc_core::plan::plan(view, &heartbeat_ages, now_ms)
             });
             let report = execute_plan(&*self.kv, planned).await;
@@ -176,20 +140,27 @@ impl ControlLoop {
                     }
                     sleep_until(began + CHANGE_DEBOUNCE).await;
                 }
+                () = self.wait_for_fence_step() => {}
                 _ = timer.tick() => {}
             }
         }
     }
 
-    /// Whether a host has missed heartbeats and may have to be fenced. If so, this server must first confirm that it is
-    /// still the leader.
-    fn any_host_silent(&self) -> bool {
-        self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
-            let is_open = |host: &HostId| view.open_session_epoch(*host).is_some();
-            let mut open = view.hosts.keys().filter(|host| is_open(host));
-            let late_ms = max_commit_gap_ms(&view.timings());
-            open.any(|host| heartbeat_ages.age_ms.get(host).is_none_or(|ago_ms| *ago_ms > late_ms))
-        })
+    /// Returns when new answers of the voters allow the next step of a fence.
+    async fn wait_for_fence_step(&self) {
+        let mut reports = self.cache.voter_reports_changes();
+        // The cache has a sender.
+        while reports.changed().await.is_ok() {
+            let has_step = self
+                .cache
+                .read_with_heartbeats(Instant::now(), |view, mut heartbeat_ages| {
+                    heartbeat_ages.leading_for_ms = Some(0);
+                    !decide_fencing(view, &heartbeat_ages, wall_ms()).is_empty()
+                });
+            if has_step {
+                return;
+            }
+        }
     }
 
     /// Waits until the view shows a revision; 0: everything that was committed up to now.

@@ -3,6 +3,4 @@
 mod forgetting;
 mod leading;
 mod life;
-mod members;
 mod played;
-mod uptimes;

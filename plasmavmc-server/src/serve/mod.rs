@@ -9,12 +9,13 @@
 //!   audit      who did what                                 page           the web page; websocket: its consoles
 //!   rest       the REST API                                 in_process     how these call the gRPC services
 //!   proxmox    a part of Proxmox's API                      manual         /docs
+//!   watchdog   has systemd restart a server that hangs
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.
 //!
 //! Replication has threads of its own, which also serve the connections of other members. The session, the controller
-//! and the cache have their own, too, so that neither load nor storage delays them.
+//! and the cache have their own, too, so that neither load nor storage delays them. The leases have one more.
 
 mod access;
 mod allowed_hosts;
@@ -31,6 +32,7 @@ mod page;
 mod ports;
 mod proxmox;
 mod rest;
+mod watchdog;
 mod websocket;
 
 use std::net::{IpAddr, SocketAddr};
@@ -48,9 +50,13 @@ use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_kvm::refused::PreflightError;
 use tokio::net::unix::UCred;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use data_dir::{DataDirError, create_and_lock as claim_directory};
+pub(crate) use watchdog::LOG_WRITERS;
 
 use crate::cluster::feature_level::{self, FeatureLevelError};
 use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, MemberStarter, identity};
@@ -60,6 +66,7 @@ use allowed_hosts::AllowedHosts;
 use plasmavmc_api::{ApiError, current_member};
 use plasmavmc_store::task;
 use ports::ClientPort;
+use watchdog::Watchdog;
 
 /// The most connections of clients.
 const MAX_CLIENT_CONNECTIONS: usize = 8192;
@@ -102,6 +109,8 @@ pub enum ServeError {
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeError> {
     // About eight descriptors per VM, and one per client. The guard gives QEMUs limits of their own.
     chainfire::fd_limit::raise_limit();
+    // First, because systemd expects to hear from the server also while the next steps wait for a disk.
+    let threads = Threads::start().map_err(ServeError::Threads)?;
     let _claim = data_dir::create_and_lock(&config)?;
     feature_level::check_saved(&config.directories)?;
     let state = config.directories.state.clone();
@@ -117,10 +126,6 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     let address = listener.local_addr().map_err(ServeError::Threads)?;
     let proxmox_port = bind_proxmox_port(&config).await?;
     let group = access::socket::listen_for_group(&config.directories.run);
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let raft = dedicated_runtime("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
-    // Two, so that a long step of the controller delays no heartbeat.
-    let control = dedicated_runtime("control", 2).map_err(ServeError::Threads)?;
     let streams = CancellationToken::new();
     let store_metrics = Arc::<chainfire::metrics::Metrics>::default();
     let (startup_mode, manual) = (config.startup_mode.clone(), config.server.manual.clone());
@@ -132,8 +137,10 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
             config,
             identity,
             kvm,
-            raft: raft.handle().clone(),
-            control: control.handle().clone(),
+            raft: threads.raft.clone(),
+            control: threads.control.clone(),
+            leases: threads.leases.clone(),
+            vm_loop: threads.vm_loop.clone(),
             store_metrics: Arc::clone(&store_metrics),
             host_addresses: hosts.clone(),
             stop_streams: streams.clone(),
@@ -165,8 +172,6 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, ending).await.is_err() {
         tracing::warn!("graceful shutdown timed out; no acknowledged writes are lost, and VMs keep running");
     }
-    control.shutdown_background();
-    raft.shutdown_background();
     outcome
 }
 
@@ -257,13 +262,52 @@ fn log_startup(config: &Config, identity: &HostIdentity, address: SocketAddr) {
     tracing::info!(%address, %cluster, host = %name, id = %host_id, witness, %dir, version = env!("CARGO_PKG_VERSION"), "listening");
 }
 
-/// Threads for work that neither load nor storage may delay.
-fn dedicated_runtime(name: &str, count: usize) -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(count)
-        .thread_name(name)
-        .enable_all()
-        .build()
+/// The threads for work that neither load nor storage may delay. They end when this is dropped.
+struct Threads {
+    raft: Handle,
+    control: Handle,
+    leases: Handle,
+    vm_loop: watch::Sender<Option<Instant>>,
+    runtimes: Vec<Runtime>,
+}
+
+impl Threads {
+    fn start() -> std::io::Result<Self> {
+        let current = Handle::current();
+        let mut threads = Self {
+            raft: current.clone(),
+            control: current.clone(),
+            leases: current.clone(),
+            vm_loop: watch::Sender::default(),
+            runtimes: Vec::new(),
+        };
+        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        threads.raft = threads.add_runtime("raft", (processors / 2).clamp(1, 2))?;
+        // Two, so that a long step of the controller does not delay the cache.
+        threads.control = threads.add_runtime("control", 2)?;
+        threads.leases = threads.add_runtime("leases", 1)?;
+        let watchdog = Watchdog {
+            runtimes: vec![current, threads.raft.clone(), threads.control.clone()],
+            vm_loop: threads.vm_loop.subscribe(),
+        };
+        threads.leases.spawn(task::boxed(watchdog.run()));
+        Ok(threads)
+    }
+
+    fn add_runtime(&mut self, name: &str, count: usize) -> std::io::Result<Handle> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(count)
+            .thread_name(name)
+            .enable_all()
+            .build()?;
+        Ok(self.runtimes.push_mut(runtime).handle().clone())
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.runtimes.drain(..).for_each(Runtime::shutdown_background);
+    }
 }
 
 async fn init_hypervisor(config: &Config) -> Result<Hypervisor, ServeError> {

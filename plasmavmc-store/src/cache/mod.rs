@@ -14,18 +14,8 @@
 //! Must never: show half a transaction, invent or lose a change, or treat an unreadable value as missing without
 //! reporting it.
 
-mod flow;
 mod reflector;
 mod state;
-
-fn heartbeat_ages(state: &CacheState, now: Instant) -> HeartbeatAges {
-    let ago = |at: &Instant| millis(now.saturating_duration_since(*at));
-    HeartbeatAges {
-        age_ms: state.last_heartbeat.iter().map(|(host, at)| (*host, ago(at))).collect(),
-        leading_for_ms: None,
-        contact: state.flow.observer_contact(now, &state.view.timings()),
-    }
-}
 
 #[cfg(test)]
 mod tests;
@@ -37,6 +27,7 @@ use std::time::Duration;
 use chainfire::kv;
 use chainfire::kv::{Kv, Revision};
 use parking_lot::RwLock;
+use plasmavmc_core::quorum::VoterReports;
 use plasmavmc_core::stored::unknown::UnknownFields;
 use plasmavmc_core::stored::{Changed, ClusterConfig, Entry, Key, SingletonId};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
@@ -145,6 +136,9 @@ pub struct Cache {
     revision: watch::Receiver<Revision>,
     content_changes: watch::Receiver<Instant>,
     sync_state: watch::Receiver<CacheSyncState>,
+    /// With the time at which they were current. They have a lock of their own, which no reader holds for long.
+    voter_reports: watch::Sender<(Instant, Arc<VoterReports>)>,
+    started_at: Instant,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -194,6 +188,8 @@ impl Cache {
             revision,
             content_changes,
             sync_state,
+            voter_reports: watch::Sender::new((Instant::now(), Arc::default())),
+            started_at: Instant::now(),
         }
     }
 
@@ -207,8 +203,8 @@ impl Cache {
         self.revision.clone()
     }
 
-    /// For readers that go through the whole view. It changes with [`Self::revision`], but heartbeats without news, of
-    /// which each host sends one a second, change it at most once a second.
+    /// For readers that go through the whole view. It changes with [`Self::revision`], and once a second for what depends
+    /// on the time, or on the ages of heartbeats.
     pub fn content_changes(&self) -> watch::Receiver<Instant> {
         self.content_changes.clone()
     }
@@ -241,22 +237,43 @@ impl Cache {
         }
     }
 
-    /// When each host's last heartbeat arrived, by this server's own clock, whatever the heartbeat says.
-    pub fn heartbeat_ages(&self, now: Instant) -> HeartbeatAges {
-        heartbeat_ages(&self.shared.state.read(), now)
+    /// Publishes what the voters have said until now.
+    pub fn set_voter_reports(&self, reports: VoterReports) {
+        self.voter_reports.send_replace((Instant::now(), Arc::new(reports)));
     }
 
-    /// Reads the view and the heartbeat ages as of the same commit. With two separate reads, a heartbeat that arrives
-    /// in between would be judged by the age of the previous one, and a live host would be fenced. The closure must not
-    /// block, as in [`Self::read`].
+    /// Changes with [`Self::set_voter_reports`].
+    pub fn voter_reports_changes(&self) -> watch::Receiver<(Instant, Arc<VoterReports>)> {
+        self.voter_reports.subscribe()
+    }
+
+    /// Whether the view has been current at some time since this server started.
+    pub fn has_caught_up(&self) -> bool {
+        let (_, reports) = &*self.voter_reports.borrow();
+        reports.since_revision.is_some()
+    }
+
+    /// When each host was last heard, by this server's own clock.
+    pub fn heartbeat_ages(&self, now: Instant) -> HeartbeatAges {
+        self.ages_in(&self.shared.state.read(), now)
+    }
+
+    /// Reads the view, and the heartbeat ages with all heartbeats that it shows. The closure must not block, as in
+    /// [`Self::read`].
     pub fn read_with_heartbeats<R>(&self, now: Instant, reader: impl FnOnce(&ClusterView, HeartbeatAges) -> R) -> R {
         let state = self.shared.state.read();
-        reader(&state.view, heartbeat_ages(&state, now))
+        reader(&state.view, self.ages_in(&state, now))
     }
 
-    /// The revision since which this process has received every commit; `None` while it does not know.
-    pub fn listening_revision(&self) -> Option<Revision> {
-        self.shared.state.read().flow.listening_revision()
+    fn ages_in(&self, state: &CacheState, now: Instant) -> HeartbeatAges {
+        let ago_ms = |at: Instant| millis(now.saturating_duration_since(at));
+        let (reported_at, reports) = self.voter_reports.borrow().clone();
+        let mut reports = Arc::unwrap_or_clone(reports);
+        for heard_ms in reports.heard_ms.values_mut() {
+            *heard_ms += ago_ms(reported_at);
+        }
+        let written = state.last_heartbeat.iter().map(|(host, at)| (*host, ago_ms(*at)));
+        HeartbeatAges::new(written.collect(), reports, ago_ms(self.started_at))
     }
 
     /// All changes after the current view.

@@ -2,9 +2,6 @@
 //!
 //! Any listing may be stale, the first one too: the watch delivers what it lacks, since it begins right after the
 //! listing's revision. Only a listing that is older than the view is repeated as a linearizable read.
-//!
-//! In parallel, one linearizable read is repeated until it succeeds. It determines from when on this process listens;
-//! see `flow`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,24 +11,21 @@ use std::time::Duration;
 use chainfire::kv;
 use chainfire::kv::{Consistency, EventKind, Kv, KvError, RangeQuery, Revision, WatchBatch};
 use futures::StreamExt;
-use plasmavmc_core::stored::{Changed, Key};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::state::{CacheState, KeyUpdate};
 use super::{CacheChange, CacheInner, CacheSyncState};
-use crate::{KEY_PREFIX, kv_key};
+use crate::KEY_PREFIX;
 
-/// How often readers of the whole view are woken for heartbeats without news.
-const RENEWAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often readers of the whole view are woken without a change.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for one page, or for the beginning of a watch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failure. It doubles with each failure, and a batch resets it.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// The pause between attempts of the read that begins listening: without a leader it is not answered.
-const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why the cache stopped following the store.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +48,7 @@ pub(super) struct Reflector {
 
 impl Reflector {
     pub async fn run(self, stop: CancellationToken) {
-        tokio::join!(self.sync_loop(&stop), stop.run_until_cancelled(self.start_listening()),);
+        tokio::join!(self.sync_loop(&stop), stop.run_until_cancelled(self.tick()));
         self.shared.changes.lock().take();
     }
 
@@ -72,21 +66,10 @@ impl Reflector {
         }
     }
 
-    /// Records, once, that the view includes everything committed before this process started.
-    async fn start_listening(&self) {
-        let since = loop {
-            let request = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
-            if let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, request).await {
-                break answer.revision;
-            }
-            tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
-        };
-        let (mut sync_state, mut revision) = (self.sync_state.subscribe(), self.revision.subscribe());
-        let listed = sync_state.wait_for(|sync_state| sync_state.is_listed).await.is_ok();
-        // Neither wait can fail, since `self` holds the senders.
-        if listed && revision.wait_for(|cached| *cached >= since).await.is_ok() {
-            self.shared.state.write().flow.start_listening(Instant::now(), since);
-            tracing::info!(since, "the cache is now receiving all commits");
+    async fn tick(&self) {
+        loop {
+            tokio::time::sleep_until(crate::clock::next_tick(TICK_INTERVAL)).await;
+            self.content_changes.send_replace(Instant::now());
         }
     }
 
@@ -153,10 +136,8 @@ impl Reflector {
         let (mut state, now) = (self.shared.state.write(), Instant::now());
         let changes = change(&mut state, now);
         let revision = state.view.revision;
-        let has_news = !changes.iter().all(|change| {
-            matches!(change.as_typed(), Some(Changed::Heartbeat(_, Some(before), Some(after))) if after.only_renews(before))
-        });
-        if let (false, Some(sender)) = (changes.is_empty(), &*self.shared.changes.lock()) {
+        let has_news = !changes.is_empty();
+        if has_news && let Some(sender) = &*self.shared.changes.lock() {
             // An error means that there are no readers.
             let _ = sender.send(Arc::new(changes));
         }
@@ -165,7 +146,7 @@ impl Reflector {
         self.shared.slowest_apply_us.fetch_max(took_us, Ordering::Relaxed);
         self.revision
             .send_if_modified(|published| std::mem::replace(published, revision) != revision);
-        if has_news || now - *self.content_changes.borrow() >= RENEWAL_NOTICE_INTERVAL {
+        if has_news {
             self.content_changes.send_replace(now);
         }
         self.sync_state

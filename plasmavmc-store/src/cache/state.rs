@@ -11,7 +11,6 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::HostId;
 use tokio::time::Instant;
 
-use super::flow::CommitArrivals;
 use super::{CacheChange, UnreadableEntry};
 
 /// The new state of one key.
@@ -63,7 +62,6 @@ pub(super) struct CacheState {
     pub unknown: BTreeMap<Key, UnknownFields>,
     /// When the last change of each host's heartbeat was applied here.
     pub last_heartbeat: BTreeMap<HostId, Instant>,
-    pub flow: CommitArrivals,
     /// Every stored key with the revision of its value, readable or not. Listings are compared with it.
     revisions: BTreeMap<Key, Revision>,
 }
@@ -95,26 +93,11 @@ impl CacheState {
             revision,
             value: None,
         }));
-        let is_newer = revision > self.view.revision;
-        let changes = self.apply_updates(updates, revision, now);
-        if is_rollback {
-            self.flow.record_listing(now);
-        } else if is_newer {
-            // Under high load the watch falls behind again and again. The listing contains the heartbeats that arrived
-            // meanwhile.
-            self.flow.record_commit(now, &self.view.timings());
-        }
-        changes
+        self.apply_batch(updates, revision, now)
     }
 
     /// Applies the updates in order; afterwards the view is at `revision`.
     pub fn apply_batch(&mut self, updates: Vec<KeyUpdate>, revision: Revision, now: Instant) -> Vec<CacheChange> {
-        let changes = self.apply_updates(updates, revision, now);
-        self.flow.record_commit(now, &self.view.timings());
-        changes
-    }
-
-    fn apply_updates(&mut self, updates: Vec<KeyUpdate>, revision: Revision, now: Instant) -> Vec<CacheChange> {
         let changes = updates
             .into_iter()
             .filter_map(|update| self.apply_update(update, now))
@@ -177,7 +160,7 @@ impl CacheState {
             problem: problem.clone(),
         };
         let earlier = self.unreadable.insert(key.clone(), unreadable);
-        // Heartbeats arrive every second, so the same problem is logged only once.
+        // Heartbeats are written again and again, so the same problem is logged only once.
         if earlier.is_none_or(|earlier| earlier.problem != problem) {
             tracing::warn!(%key, revision, problem, "skipping an unreadable stored value");
         }

@@ -56,12 +56,12 @@ pub fn session(epoch: u64) -> Session {
     }
 }
 
-pub fn heartbeat(sequence: u64) -> Heartbeat {
+pub fn heartbeat(at_ms: u64) -> Heartbeat {
     Heartbeat::new(HeartbeatFields {
         epoch: Epoch::from_raw(1),
         instance: InstanceNonce::from_uuid(uuid(0xa1)),
         boot_id: BootId::from_uuid(uuid(0xb2)),
-        sequence: HeartbeatSequence(sequence),
+        at_ms,
         lease_ms: 4000,
         failover_ms: 5000,
         capacity: HostCapacity {
@@ -521,6 +521,7 @@ fn migration() -> plasmavmc_types::Migration {
 /// One value of each kind, with no field at its default.
 pub fn entry_of_each_kind() -> Vec<Entry> {
     let (vm, host) = (vm_id(1), host_id(2));
+    let epoch = session(3).epoch;
     let placement = Placement {
         host,
         incarnation: Incarnation::from_raw(3),
@@ -533,6 +534,7 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         cluster_config().into(),
         host_record().into(),
         Entry::Session(host, session(3).fenced()),
+        Entry::Closing(host, Closing { epoch }),
         Entry::Heartbeat(host, heartbeat(0x0102)),
         full_vm_record().into(),
         Entry::Placement(vm, placement),

@@ -506,7 +506,7 @@ pub fn any_session() -> impl Strategy<Value = Session> {
 prop_compose! {
     pub fn any_heartbeat()(
         session in any_session(),
-        sequence in any::<u64>(),
+        at_ms in any::<u64>(),
         (lease_ms, spare_ms) in (100u64..=600_000, 0u64..100_000),
         (vcpus, memory_mb) in (1u32.., 1u64..),
         (vms, vcpus_used, memory_used_mb) in any::<(u32, u32, u64)>(),
@@ -519,7 +519,7 @@ prop_compose! {
             epoch: session.epoch,
             instance: session.instance,
             boot_id: session.boot_id,
-            sequence: HeartbeatSequence(sequence),
+            at_ms,
             lease_ms,
             failover_ms: Timings::min_failover_ms(lease_ms) + spare_ms,
             capacity: HostCapacity { vcpus, memory_mb },

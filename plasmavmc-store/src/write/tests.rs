@@ -97,38 +97,17 @@ async fn a_status_counts_only_in_its_session_and_placement() {
 }
 
 #[tokio::test]
-async fn heartbeats_go_forward_within_an_open_session() {
-    let (kv, host) = (MemoryKv::default(), host_id(2));
-    let heartbeat_in = |session: Revision, sequence: u64| {
-        let with_heartbeat = Transaction::new().expect(Key::Session(host), session);
-        commit(&kv, with_heartbeat.heartbeat(host, heartbeat(sequence)))
+async fn a_transaction_that_expects_other_voters_is_refused() {
+    let kv = MemoryKv::default();
+    let write_under = |index| Transaction {
+        voters: Some(VoterSetId {
+            index,
+            ..VoterSetId::default()
+        }),
+        ..Transaction::new().create(Entry::Heartbeat(host_id(2), heartbeat(1)))
     };
-    // Without a session and a first heartbeat, a later one is refused.
-    assert_raced(heartbeat_in(0, 1).await);
-    let open = Transaction::new()
-        .create(Entry::Session(host, session(1)))
-        .create(Entry::Heartbeat(host, heartbeat(99)));
-    let opened = commit(&kv, open).await.unwrap().revision;
-    assert_raced(heartbeat_in(opened, 99).await);
-    heartbeat_in(opened, 100).await.unwrap();
-    assert_raced(heartbeat_in(opened, 99).await);
-    let stored = get(&kv, Key::Heartbeat(host)).await.unwrap();
-    assert_eq!(stored.value, Entry::Heartbeat(host, heartbeat(100)));
-
-    // The next session may start at any number: the revision of the last heartbeat is compared instead.
-    let reopen = |seen: Revision| {
-        let reopen = Transaction::new()
-            .expect(Key::Session(host), opened)
-            .put(Entry::Session(host, session(2)))
-            .expect(Key::Heartbeat(host), seen)
-            .put(Entry::Heartbeat(host, heartbeat(1)));
-        commit(&kv, reopen)
-    };
-    assert_raced(reopen(opened).await);
-    let reopened = reopen(stored.revision).await.unwrap().revision;
-    // A heartbeat of the earlier session.
-    assert_raced(heartbeat_in(opened, 300).await);
-    heartbeat_in(reopened, 2).await.unwrap();
+    assert_raced(commit(&kv, write_under(7)).await);
+    commit(&kv, write_under(0)).await.unwrap();
 }
 
 #[tokio::test]

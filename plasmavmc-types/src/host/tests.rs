@@ -1,4 +1,3 @@
-use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::*;
@@ -8,7 +7,7 @@ fn heartbeat() -> HeartbeatFields {
         epoch: Epoch::FIRST,
         instance: InstanceNonce::from_uuid(Uuid::from_u128(1)),
         boot_id: BootId::from_uuid(Uuid::from_u128(2)),
-        sequence: HeartbeatSequence(1),
+        at_ms: 1,
         lease_ms: 4000,
         failover_ms: 6000,
         capacity: HostCapacity {
@@ -137,12 +136,4 @@ fn a_host_keeps_where_other_servers_reach_it() {
     assert_eq!(record.cluster_address(), Some(&cluster));
     let json = serde_json::to_string(&record).unwrap();
     assert_eq!(serde_json::from_str::<HostRecord>(&json).unwrap(), record);
-}
-
-proptest! {
-    #[test]
-    fn the_bytes_of_heartbeats_compare_as_their_numbers(a: u64, b: u64) {
-        let (a, b) = (HeartbeatSequence(a), HeartbeatSequence(b));
-        prop_assert_eq!(a.cmp(&b), String::from(a).cmp(&String::from(b)));
-    }
 }

@@ -32,11 +32,23 @@ macro_rules! breaks {
 
 breaks! {
     NoGuard = "no-guard", "nothing stops QEMU at the deadline";
-    DeadlineFromAnswer = "deadline-from-answer", "the deadline is counted from the answer of a heartbeat";
-    FenceWithoutHeartbeatGuard = "fence-without-heartbeat-guard", "a fence does not compare the heartbeat that was seen";
-    FenceWithoutQuorum = "fence-without-quorum", "a leader fences without a majority that has just confirmed it";
-    FenceAfterGap = "fence-after-gap", "a fence right after commits come again";
-    NotesEarly = "notes-early", "a new leader takes the notes of another member's clock";
+    DeadlineFromAnswer = "deadline-from-answer", "a lease is counted from the arrival of its grants";
+    SetsMixed = "sets-mixed", "grants and answers under different sets of voters count together";
+    TermsUsedUnstored = "terms-used-unstored", "a host asks for longer terms than are stored";
+    ShorterAtOnce = "shorter-at-once", "a host stores shorter terms while a longer lease lasts";
+    ShorterAfterStart = "shorter-after-start", "a server that has restarted stores shorter terms at once";
+    TermsWithoutTimings = "terms-without-timings", "a write of terms does not compare the timings";
+    GrantToMissingSession = "grant-to-missing-session", "a voter takes each session that is not open for one to come";
+    GrantToAnySession = "grant-to-any-session", "a voter grants to an old session if a later one is open";
+    GrantsCountByTimings = "grants-count-by-timings", "a voter takes the current timings for the terms of each grant";
+    NoWaitAfterStart = "no-wait-after-start", "a voter does not count its start as a grant";
+    NoReadAfterStart = "no-read-after-start", "a voter grants by what it had applied before its start";
+    NoWaitAfterNewSet = "no-wait-after-new-set", "a voter does not count a new set of voters as a grant";
+    NoReadAfterNewSet = "no-read-after-new-set", "a voter grants under a new set without catching up";
+    SetToldWhenApplied = "set-told-when-applied", "a voter learns of a set only when it applies it";
+    FenceWithoutAnswers = "fence-without-answers", "a fence follows its closing without asking the voters again";
+    FenceWithoutClosing = "fence-without-closing", "a fence does not compare its closing";
+    FenceAfterGap = "fence-after-gap", "a fence right after the voters answer again";
     ThawWithoutRead = "thaw-without-read", "a thaw on the deadline alone";
     ThawReadBeforeReopen = "thaw-read-before-reopen", "the read of a thaw is older than the session";
     ThawOrderWithoutEpoch = "thaw-order-without-epoch", "the guard does not ask of which session an order to thaw is";
@@ -44,8 +56,6 @@ breaks! {
     ClaimWithoutStatus = "claim-without-status", "a claim does not compare the status that was read";
     ClaimWithoutAttempt = "claim-without-attempt", "machines of other attempts count as the one that is claimed";
     OpenWithoutEpoch = "open-without-epoch", "opening a session does not compare the one that was read";
-    LateAnswerExtends = "late-answer-extends", "an answer that comes too late extends the deadline all the same";
-    HeartbeatRetried = "heartbeat-retried", "a layer below sends a heartbeat again, and calls it well if it was stored before";
     LeaseWithdrawn = "lease-withdrawn", "a guard lets go of a VM that is still stored as leased";
     LeasedBeforeHeld = "leased-before-held", "a VM that runs is stored as leased before its guard holds it";
     IncarnationNotRaised = "incarnation-not-raised", "a failover keeps the incarnation";
@@ -54,14 +64,9 @@ breaks! {
     MissingRecordAsProof = "missing-record-as-proof", "a machine is killed because nothing is stored of it";
     GuardThawsByItself = "guard-thaws-by-itself", "a deadline that is ahead again lets go what was frozen";
     NoBarrierAtStart = "no-barrier-at-start", "a server decides on the view it had when it died";
-    NoAnswerTimeout = "no-answer-timeout", "answers of heartbeats are waited for without end";
-    NoSessionRevision = "heartbeat-without-session", "a heartbeat does not compare the session";
-    NoGapRule = "no-gap-rule", "silence counts at once after a gap";
     StrangerAfterFence = "stranger-after-fence", "another instance opens after a fence though what is not leased may run";
     SessionNotMatched = "session-not-matched", "the session that is held counts though the view does not show it yet";
     ReplayCounts = "replay-counts", "what a member replays when it starts counts as heard";
-    TodaysTimingsJudge = "todays-timings-judge", "a leader judges hosts by the timings of today alone, whatever their heartbeats say";
-    ShorterAtOnce = "shorter-at-once", "a heartbeat says its own terms alone, though one before granted more";
     GuardSleepsToo = "guard-sleeps-too", "after a suspension the guard wakes late by what was left of the lease";
     GuardHeldUp = "guard-held-up", "the guard waits for seconds for what it starts, and guests are not asked to hold still";
     VolumesForgotten = "volumes-forgotten", "a claim drops what is known of the volumes that were made";
@@ -143,8 +148,6 @@ impl Break {
     /// The rules that would hide the effect of this break. They are disabled together with it.
     pub const fn masking_rules(self) -> &'static [Break] {
         match self {
-            Break::DeadlineFromAnswer => &[Break::NoAnswerTimeout],
-            Break::FenceWithoutQuorum => &[Break::NoGapRule],
             Break::ThawWithoutRead | Break::ThawReadBeforeReopen => &[Break::SessionNotMatched],
             Break::GuardHeldUp => &[Break::NoQmpStop],
             Break::MissingRecordAsProof => &[Break::NoBarrierAtStart],
@@ -161,12 +164,9 @@ impl Break {
         match self {
             Break::ThawOrderWithoutEpoch => 4107,
             Break::ClaimWithoutAttempt => 2376,
-            Break::FenceWithoutHeartbeatGuard => 2197,
-            Break::ShorterAtOnce => 1333,
             Break::NoSession => 1282,
             Break::IdleReplica => 635,
             Break::MixtureUntold => 533,
-            Break::HeartbeatRetried => 487,
             Break::BackupUnverified => 463,
             Break::StartOpenExport => 396,
             _ => 1,
@@ -181,6 +181,10 @@ impl Break {
     /// Whether only worlds with placement rules and stopped VMs show it.
     pub fn needs_rules(self) -> bool {
         self >= Break::WaitsForBetterCopy
+    }
+
+    pub fn affects_leases(self) -> bool {
+        (Break::DeadlineFromAnswer..Break::FenceAfterGap).contains(&self)
     }
 
     pub fn affects_replicas(self) -> bool {
@@ -213,13 +217,7 @@ impl Break {
     pub const fn is_combination_only(self) -> bool {
         matches!(
             self,
-            Break::NoBarrierAtStart
-                | Break::NoAnswerTimeout
-                | Break::NoGapRule
-                | Break::NoQmpStop
-                | Break::SessionNotMatched
-                | Break::NoSessionRevision
-                | Break::NoProbes
+            Break::NoBarrierAtStart | Break::NoQmpStop | Break::SessionNotMatched | Break::NoProbes
         )
     }
 }

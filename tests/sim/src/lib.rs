@@ -4,7 +4,7 @@
 //!   setup       hosts, VMs, delays and faults of one simulation, from a seed or a file
 //!   store       what Raft guarantees, and no more: one sequence of commits, changing leaders
 //!   agent       the I/O of the host agent: heartbeats, reads, writes, work
-//!   world       the event queue and its handlers: messages, elections, the controller; external: faults and
+//!   world       the event queue and its handlers: messages, elections, voters, leases, the controller; external: faults and
 //!               clients; host: clock, server, guard and QEMUs; replicas: disks; fences: Ceph and NFS;
 //!               check: invariants after every step
 //!   breaks      rules disabled one at a time, to prove that the checker can fail

@@ -51,11 +51,11 @@ fn simulate_with_breaks(
     setup.breaks = disabled;
     let (heal_at_ms, converge_timeout_ms) = (setup.heal_at_ms, setup.converge_timeout_ms);
     let mut world = World::new(setup, log_level);
-    let hosts_stay_healthy = random::hosts_stay_healthy(broken, seed);
+    let profile = FaultProfile::for_seed(seed, broken);
     for (at_ms, what) in events {
         world.schedule_at(at_ms, crate::world::SimEvent::External(what));
     }
-    if FaultProfile::for_seed(seed, broken) == FaultProfile::SingleFailure {
+    if profile == FaultProfile::SingleFailure {
         world.check_vms_survive(heal_at_ms - 5000, heal_at_ms);
     }
     world.run_until(heal_at_ms);
@@ -75,7 +75,14 @@ fn simulate_with_breaks(
         converged_after_ms += CONVERGENCE_POLL_INTERVAL_MS;
         world.run_until(heal_at_ms + converged_after_ms);
     }
-    if hosts_stay_healthy && world.counts.fences > 0 {
+    if profile == FaultProfile::Hesitations && world.counts.freezes > 0 {
+        let freezes = world.counts.freezes;
+        world.report_violation(
+            "needless freeze",
+            format!("{freezes} VMs were frozen on hosts that were well"),
+        );
+    }
+    if profile.keeps_hosts_healthy() && world.counts.fences > 0 {
         let fences = world.counts.fences;
         world.report_violation("false fence", format!("{fences} hosts were fenced that were well"));
     }

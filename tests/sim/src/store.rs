@@ -5,13 +5,14 @@
 //!
 //! Must never happen: a commit that changes something although its compares fail.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use plasmavmc_core::stored::Entry;
+use plasmavmc_core::quorum::{MemberId, VoterSet};
+use plasmavmc_core::stored::{ClusterConfig, Entry};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{Epoch, HostId, Timings};
+use plasmavmc_types::{HostId, Timings};
 
 /// What the commit of a migration is called in the log.
 pub const MIGRATION_COMMIT_LABEL: &str = "live migration";
@@ -49,17 +50,20 @@ impl SimTxn {
 
     /// The host whose heartbeat it contains.
     pub fn heartbeat_host(&self) -> Option<HostId> {
-        let first = self.change.puts.iter().find_map(|put| match put {
+        self.change.puts.iter().find_map(|put| match put {
             Entry::Heartbeat(host, _) => Some(*host),
             _ => None,
-        });
-        first.or(self.change.heartbeat.as_ref().map(|(host, _)| *host))
+        })
     }
 
     fn apply_to(&self, view: &mut ClusterView, revision: u64) {
         self.change.apply_to(view, revision);
         if let Some(timings) = self.timings {
-            view.edit_settings(|config| config.timings = timings);
+            let config = ClusterConfig {
+                timings,
+                ..view.settings()
+            };
+            view.put(config.into(), revision);
         }
         view.revision = revision;
         trim_history(view);
@@ -91,6 +95,7 @@ fn trim_history(view: &mut ClusterView) {
 #[derive(Debug, Clone)]
 pub struct Commit {
     pub view: Arc<ClusterView>,
+    pub voters: Arc<VoterSet>,
     /// The host whose heartbeat it contains.
     pub heartbeat_host: Option<HostId>,
     /// It contains nothing except a heartbeat.
@@ -107,18 +112,6 @@ pub struct Proposal {
     pub accepted_by: Option<(usize, u64)>,
 }
 
-/// A heartbeat on its way, as its host knows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SentHeartbeat {
-    /// Identifies the wait for its answer.
-    pub number: u64,
-    pub epoch: Epoch,
-    pub opens_session: bool,
-    pub at_ms: u64,
-    /// How long after it was sent leased VMs may execute, if it counts.
-    pub lease_ms: u64,
-}
-
 /// Who gets the result of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyTo {
@@ -127,9 +120,9 @@ pub enum ReplyTo {
         vm: plasmavmc_types::VmId,
         number: u64,
     },
-    Heartbeat {
+    Session {
         run: u64,
-        sent: SentHeartbeat,
+        number: u64,
     },
     Write {
         run: u64,
@@ -167,6 +160,9 @@ pub struct SimStore {
     first: usize,
     pub leader: Option<usize>,
     pub term: u64,
+    /// The voters that leaders change to, and the set in the leader's log that is not committed yet.
+    pub wanted_voters: BTreeSet<MemberId>,
+    pub proposed_voters: Option<VoterSet>,
     pub proposals: BTreeMap<u64, Proposal>,
     pub reads: BTreeMap<u64, PendingRead>,
     pub last_id: u64,
@@ -193,8 +189,12 @@ pub enum ReadPurpose {
 }
 
 impl SimStore {
-    pub fn new(view: ClusterView) -> Self {
+    pub fn new(view: ClusterView, voters: BTreeSet<MemberId>) -> Self {
         let first = Commit {
+            voters: Arc::new(VoterSet {
+                groups: vec![voters.clone()],
+                ..VoterSet::default()
+            }),
             view: Arc::new(view),
             heartbeat_host: None,
             only_heartbeat: false,
@@ -205,6 +205,8 @@ impl SimStore {
             first: 0,
             leader: None,
             term: 0,
+            wanted_voters: voters,
+            proposed_voters: None,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             last_id: 0,
@@ -221,8 +223,16 @@ impl SimStore {
         self.first + self.commits.len() - 1
     }
 
+    pub fn latest(&self) -> &Commit {
+        &self.commits[self.commits.len() - 1]
+    }
+
     pub fn latest_view(&self) -> &Arc<ClusterView> {
-        &self.commits[self.commits.len() - 1].view
+        &self.latest().view
+    }
+
+    pub fn push(&mut self, commit: Commit) {
+        self.commits.push_back(commit);
     }
 
     /// The commit at an index. For older ones, returns the oldest that is kept.
@@ -239,10 +249,11 @@ impl SimStore {
         let mut view = (**self.latest_view()).clone();
         let revision = view.revision + 1;
         txn.apply_to(&mut view, revision);
-        self.commits.push_back(Commit {
+        self.push(Commit {
             view: Arc::new(view),
+            voters: Arc::clone(&self.latest().voters),
             heartbeat_host: txn.heartbeat_host(),
-            only_heartbeat: txn.change.heartbeat.is_some(),
+            only_heartbeat: matches!(txn.change.puts[..], [Entry::Heartbeat(..)]),
         });
         revision
     }

@@ -65,7 +65,8 @@ use_local_pool() {
 
 cut_cluster_port() {
     nft 'add table inet lab; add chain inet lab in { type filter hook input priority 0; }'
-    nft 'add rule inet lab in iif != lo tcp dport 50052 drop; add rule inet lab in iif != lo tcp sport 50052 drop'
+    nft 'add rule inet lab in iif != lo meta l4proto { tcp, udp } th dport 50052 drop'
+    nft 'add rule inet lab in iif != lo meta l4proto { tcp, udp } th sport 50052 drop'
 }
 
 signal_all_but_qemu() { kill -$1 $(pidof plasmavmc-server plasmavmc-guard); }

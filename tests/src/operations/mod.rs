@@ -57,7 +57,7 @@ const GUEST_FAILPOINTS: [&str; 3] = ["stop-", "reboot-", "power-"];
 const IMAGE_FAILPOINTS: [&str; 4] = ["engine-", "import-", "copy-", "clean-"];
 
 /// Failpoints in the handling of failed hosts, which a single host does not reach. See `together`.
-const CLUSTER_FAILPOINTS: [&str; 5] = ["fence-", "failover-", "freeze-", "thaw-", "leave-"];
+const CLUSTER_FAILPOINTS: [&str; 6] = ["closing-", "fence-", "failover-", "freeze-", "thaw-", "leave-"];
 
 impl Failpoints {
     fn is_selected(&self, name: &str) -> bool {

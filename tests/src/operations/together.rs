@@ -80,7 +80,7 @@ impl<'a> FailpointCluster<'a> {
 
     async fn test_failpoint(&self, place: &str) -> Result<()> {
         match place.split('-').next() {
-            Some("fence" | "failover") => self.test_power_loss(place).await,
+            Some("closing" | "fence" | "failover") => self.test_power_loss(place).await,
             Some("leave") => self.test_shutdown(place).await,
             _ => self.test_partition(place).await,
         }

@@ -67,6 +67,7 @@ fn arb_call() -> impl Strategy<Value = KvCall> {
             compares,
             success,
             failure,
+            membership: None,
         },
     );
     let range = (

@@ -89,6 +89,7 @@ pub(super) async fn too_many_operations_are_refused(subject: StoreUnderTest) {
         compares: vec![Compare::absent("a")],
         success: gets(limit / 2),
         failure: gets(limit - limit / 2 - 1),
+        membership: None,
     };
     let answer = kv.txn(txn.clone()).await.expect("just allowed");
     assert_eq!(answer.results.len(), limit / 2);

@@ -109,6 +109,7 @@ pub(super) async fn every_compare_must_hold(subject: StoreUnderTest) {
             compares,
             success: vec![put_op("branch", "success")],
             failure: vec![put_op("branch", "failure")],
+            membership: None,
         };
         let answer = kv.txn(txn.clone()).await.expect("a txn");
         assert_eq!(answer.succeeded, expected, "{txn:?}");

@@ -124,6 +124,7 @@ fn transaction() -> proto::TxnCommand {
     };
     let op = |op| proto::OpCommand { op: Some(op) };
     proto::TxnCommand {
+        membership: None,
         compares: vec![
             compare(0, Target::CreateRevision(1)),
             compare(1, Target::ModRevision(2)),

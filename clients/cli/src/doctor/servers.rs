@@ -28,6 +28,7 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
     };
     findings.push(match status.has_quorum {
         true => Finding::good("cluster", format!("has quorum, leader: {}", status.leader)),
+        false if status.is_store_slow => Finding::note("cluster", "a majority of the voters is in contact"),
         false => Finding::bad("cluster", "no quorum: changes are not possible")
             .with_remedy("see which members are missing: plasmavmc cluster members"),
     });

@@ -12,7 +12,9 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     let mut detail = DetailView::default();
     detail.add_line("failover", failover_text(status));
     detail.add_line("cluster", &status.cluster_id);
-    let quorum = if status.has_quorum {
+    let quorum = if status.is_store_slow {
+        "yes, but the store is slow: changes wait, your VMs run on"
+    } else if status.has_quorum {
         "yes"
     } else {
         "NO: nothing can be changed until a majority of the members are reachable"
@@ -24,7 +26,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     };
     detail.add_line("quorum", quorum).add_line("leader", leader);
     // Without a quorum, no heartbeats arrive, and a server that has just started knows nothing yet.
-    let counted = |count: u32, all: u32, word: &str| match (status.has_quorum, all) {
+    let counted = |count: u32, all: u32, word: &str| match (status.has_quorum || status.is_store_slow, all) {
         (true, _) => format!("{count} of {all} {word}"),
         (false, 0) => "unknown without a quorum".to_owned(),
         (false, _) => format!("unknown without a quorum; last known total: {all}"),
@@ -35,12 +37,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     }
     detail.add_line("vms", counted(status.vms_running, status.vms, "running"));
     if status.commit_latency_ms > 0.0 {
-        let latency = format!("{:.1} ms", status.commit_latency_ms);
-        let of_lease = match status.freeze_after_ms {
-            0 => String::new(),
-            lease_ms => format!(" (lease duration: {})", format_duration_ms(lease_ms)),
-        };
-        detail.add_line("commit latency", latency + &of_lease);
+        detail.add_line("commit latency", format!("{:.1} ms", status.commit_latency_ms));
     }
     timings_lines(&mut detail, status);
     lease_lines(&mut detail, status);

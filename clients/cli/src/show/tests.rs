@@ -254,6 +254,7 @@ fn a_cluster_of_two() -> ClusterStatus {
         is_witness: false,
     };
     ClusterStatus {
+        is_store_slow: false,
         feature_level: 1,
         hosts_feature_level: 1,
         previous_version: String::new(),
@@ -314,7 +315,7 @@ quorum          yes
 leader          h1
 hosts           1 of 2 online
 vms             3 of 4 running
-commit latency  1.2 ms (lease duration: 4.0s)
+commit latency  1.2 ms
 timings         heartbeat 500ms, freeze after 4.0s, failover after 6.0s
 other timings   h2: freeze after 12s, failover after 15s
 HA vms          2 on h1, lease expires in 3.4s

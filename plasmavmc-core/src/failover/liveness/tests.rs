@@ -1,248 +1,142 @@
+use plasmavmc_types::{Closing, Epoch};
+
 use super::*;
 use crate::samples::{Cluster, NOW_MS, host_id};
-use crate::view::ObserverConnectivity;
+use crate::stored::{Entry, Key};
 
-/// A leader in contact that has received commits for a long time.
-fn cluster(hosts: u32) -> Cluster {
-    let mut cluster = Cluster::with_hosts(hosts).with_leader_tenure(60_000);
-    cluster.heard.contact = ObserverConnectivity {
-        quorum_age_ms: Some(100),
-        gapless_for_ms: 60_000,
-        listening_for_ms: 600_000,
-        ..ObserverConnectivity::default()
-    };
+/// A leader in good contact.
+fn leading(mut cluster: Cluster) -> Cluster {
+    cluster.heard.leading_for_ms = Some(60_000);
+    cluster.heard.voters.gapless_for_ms = Some(600_000);
     cluster
 }
 
-fn fenced(cluster: &Cluster) -> Option<Vec<HostId>> {
-    match decide_fencing(&cluster.view, &cluster.heard, NOW_MS) {
-        FenceDecision::Fence(overdue) => Some(overdue.iter().map(|overdue| overdue.host).collect()),
-        FenceDecision::Wait(_) => None,
-    }
+fn with_silent(hosts: u32, silent_ms: u64) -> Cluster {
+    leading(Cluster::with_hosts(hosts)).with_silent_host(1, silent_ms)
 }
 
-#[test]
-fn a_host_is_given_up_after_its_time_and_not_before() {
-    let check = |ago_ms, expected: &[HostId]| {
-        assert_eq!(
-            fenced(&cluster(3).with_silent_host(2, ago_ms)).as_deref(),
-            Some(expected),
-            "{ago_ms}"
-        );
+fn closing(mut cluster: Cluster) -> Cluster {
+    cluster.view.revision += 1;
+    let closing = Entry::Closing(host_id(1), Closing { epoch: Epoch::FIRST });
+    cluster.view.put(closing, cluster.view.revision);
+    cluster
+}
+
+fn with_report(mut cluster: Cluster, edit: impl FnOnce(&mut SessionReport)) -> Cluster {
+    edit(cluster.heard.voters.sessions.get_mut(&host_id(1)).unwrap());
+    cluster
+}
+
+fn steps(cluster: &Cluster) -> Vec<&'static str> {
+    let name = |next: FenceStep| match next.step {
+        EndingStep::Close(_) => "close",
+        EndingStep::TakeBack(_) => "take back",
+        EndingStep::End(_) => "end",
     };
-    check(5999, &[]);
-    check(6000, &[host_id(2)]);
+    let steps = decide_fencing(&cluster.view, &cluster.heard, NOW_MS);
+    steps.into_iter().map(name).collect()
 }
 
+const NOTHING: [&str; 0] = [];
+
 #[test]
-fn nobody_who_does_not_lead_gives_up_a_host() {
-    let mut follower = cluster(3).with_silent_host(2, 60_000);
+fn a_host_is_closed_after_its_time_and_not_before() {
+    assert_eq!(steps(&with_silent(3, 5999)), NOTHING);
+    assert_eq!(steps(&with_silent(3, 6000)), ["close"]);
+    let mut follower = with_silent(3, 6000);
     follower.heard.leading_for_ms = None;
-    assert_eq!(fenced(&follower), Some(vec![]));
+    assert_eq!(steps(&follower), NOTHING);
+    let no_quorum = with_report(with_silent(3, 6000), |report| report.silent_ms = None);
+    assert_eq!(steps(&no_quorum), NOTHING);
+    let earlier_session = with_report(with_silent(3, 6000), |report| report.session -= 1);
+    assert_eq!(steps(&earlier_session), NOTHING);
 }
 
 #[test]
-fn silence_counts_only_while_the_reader_can_hear() {
-    let check = |edit: fn(&mut ObserverConnectivity), is_heard: bool| {
-        let mut cluster = cluster(3).with_silent_host(2, 60_000);
-        edit(&mut cluster.heard.contact);
-        assert_eq!(fenced(&cluster).is_some(), is_heard, "{:?}", cluster.heard.contact);
-    };
-    check(|_| (), true);
-    check(|contact| contact.quorum_age_ms = None, false);
-    check(|contact| contact.quorum_age_ms = Some(1001), false);
-    check(|contact| contact.gapless_for_ms = 2499, false);
-    check(|contact| contact.gapless_for_ms = 2500, true);
+fn a_host_is_judged_by_its_stored_terms() {
+    let long = Cluster::with_hosts(3).with_host(1, |it| (it.lease_ms, it.failover_ms) = (16_000, 24_000));
+    assert_eq!(steps(&leading(long.clone()).with_silent_host(1, 23_999)), NOTHING);
+    assert_eq!(steps(&leading(long).with_silent_host(1, 24_000)), ["close"]);
 }
 
 #[test]
-fn a_host_that_was_never_heard_gets_the_time_of_a_boot() {
-    let check = |listening_for_ms, ago_ms, expected: &[HostId]| {
-        let mut cluster = cluster(3).with_silent_host(2, ago_ms);
-        cluster.heard.contact.listening_for_ms = listening_for_ms;
-        assert_eq!(
-            fenced(&cluster).as_deref(),
-            Some(expected),
-            "{listening_for_ms} {ago_ms}"
-        );
+fn the_fence_needs_answers_about_this_closing_and_these_terms_and_compares_them() {
+    let closed = closing(with_silent(3, 6000));
+    assert_eq!(steps(&closed), NOTHING);
+    let run_out = closed.with_grants_run_out(1);
+    let decided = decide_fencing(&run_out.view, &run_out.heard, NOW_MS);
+    let EndingStep::End(change) = &decided[0].step else {
+        panic!("{decided:?}");
     };
-    check(30_000, 30_000, &[]);
-    check(179_999, 179_999, &[]);
-    check(180_000, 180_000, &[host_id(2)]);
-    // The host sent heartbeats, then stopped.
-    check(30_000, 8000, &[host_id(2)]);
-    let mut without_note = cluster(3);
-    without_note.heard.age_ms.remove(&host_id(2));
-    assert_eq!(fenced(&without_note), Some(vec![host_id(2)]));
+    let id = host_id(1);
+    for key in [Key::Session(id), Key::Closing(id), Key::Heartbeat(id)] {
+        assert_eq!(change.expects[&key], run_out.view.revision_of(&key), "{key}");
+    }
+    assert!(change.voters.is_some() && change.deletes == [Key::Closing(id)]);
+
+    assert_eq!(steps(&closing(run_out.clone())), NOTHING, "a later closing");
+    let other_terms = with_report(run_out, |report| report.run_out.as_mut().unwrap().1.failover_ms = 5000);
+    assert_eq!(steps(&other_terms), NOTHING);
 }
 
 #[test]
-fn a_host_that_was_lost_while_a_member_listened_gets_no_time_of_a_boot() {
-    let heartbeat = |cluster: &Cluster| cluster.view.hosts[&host_id(2)].heartbeat.as_ref().unwrap().revision;
-    // The reader has received commits for this long, and no heartbeat of the host.
-    let check = |heard_since: fn(u64) -> Option<u64>, listening_for_ms, expected: &[HostId]| {
-        let mut cluster = cluster(3).with_silent_host(2, listening_for_ms);
-        cluster.heard.contact.listening_for_ms = listening_for_ms;
-        cluster.heard.contact.listening_since_revision = heard_since(heartbeat(&cluster));
-        let contact = cluster.heard.contact;
-        assert_eq!(fenced(&cluster).as_deref(), Some(expected), "{contact:?}");
-    };
-    let (before, at, after) = (
-        |heartbeat| Some(heartbeat - 1),
-        |heartbeat| Some(heartbeat),
-        |heartbeat| Some(heartbeat + 1),
+fn a_closing_is_taken_back_for_a_host_that_was_heard_and_never_for_a_missing_answer() {
+    assert_eq!(steps(&closing(with_silent(3, 500))), ["take back"]);
+    let one_answers = with_report(closing(with_silent(3, 7000)), |report| report.silent_ms = None);
+    assert_eq!(steps(&one_answers), NOTHING);
+    let restarted = with_report(closing(with_silent(3, 500)), |report| report.heard_ms = None);
+    assert_eq!(steps(&restarted), NOTHING);
+    let one_has_restarted = with_report(closing(with_silent(3, 500)), |report| report.heard_ms = Some(7000));
+    assert_eq!(steps(&one_has_restarted), NOTHING);
+}
+
+#[test]
+fn a_host_that_no_voter_has_heard_gets_the_time_of_a_boot() {
+    let unheard = |silent_ms| with_report(with_silent(3, silent_ms), |report| report.heard_ms = None);
+    assert_eq!(steps(&unheard(BOOT_GRACE_MS - 1)), NOTHING);
+    assert_eq!(steps(&unheard(BOOT_GRACE_MS)), ["close"]);
+    let is_back = closing(unheard(7000)).with_grants_run_out(1);
+    assert_eq!(
+        steps(&is_back),
+        NOTHING,
+        "it ends the session of its earlier boot itself"
     );
-    check(before, 5999, &[]);
-    check(before, 6000, &[host_id(2)]);
-    // All members started after the host's last heartbeat: a cold start, and the host may still be starting.
-    for since in [at, after, |_| None] {
-        check(since, 6000, &[]);
-        check(since, 179_999, &[]);
-        check(since, 180_000, &[host_id(2)]);
+}
+
+#[test]
+fn after_a_gap_a_late_host_gets_as_long_as_it_was_silent_in_it() {
+    for (gap_ms, silent_before_ms, wait_ms) in [
+        (2100, 6000, 2500),
+        (20_000, 21_000, 20_000),
+        (600_000, 600_000, MAX_LATE_MS),
+        // The others have heard it until shortly before the end of this leader's gap.
+        (600_000, 4000, 4000),
+    ] {
+        let after = |gapless_ms: u64| {
+            let mut cluster = with_silent(3, silent_before_ms + gapless_ms);
+            cluster.heard.voters.gapless_for_ms = Some(gapless_ms);
+            cluster.heard.voters.last_gap_ms = gap_ms;
+            steps(&cluster)
+        };
+        assert_eq!(after(wait_ms - 1), NOTHING, "{gap_ms}");
+        assert_eq!(after(wait_ms), ["close"], "{gap_ms}");
     }
 }
 
 #[test]
-fn what_others_have_heard_does_not_make_up_for_a_deaf_reader() {
-    let check = |edit: fn(&mut ObserverConnectivity), is_heard: bool| {
-        let mut cluster = cluster(3).with_silent_host(2, 6000);
-        let contact = &mut cluster.heard.contact;
-        (contact.listening_for_ms, contact.listening_since_revision) = (6000, Some(0));
-        edit(contact);
-        assert_eq!(fenced(&cluster).is_some(), is_heard, "{:?}", cluster.heard.contact);
-    };
-    check(|_| (), true);
-    check(|contact| contact.quorum_age_ms = None, false);
-    check(|contact| contact.gapless_for_ms = 2499, false);
-    // Most hosts are overdue at once, so they are not fenced yet.
-    let mut two = cluster(3).with_silent_host(2, 6500).with_silent_host(3, 6500);
-    let contact = &mut two.heard.contact;
-    (contact.listening_for_ms, contact.listening_since_revision) = (6500, Some(0));
-    assert_eq!(fenced(&two), None);
-}
-
-#[test]
-fn a_host_without_a_heartbeat_that_can_be_read_gets_the_time_of_a_boot() {
-    let mut cluster = cluster(3).with_silent_host(2, 60_000);
-    let contact = &mut cluster.heard.contact;
-    (contact.listening_for_ms, contact.listening_since_revision) = (60_000, Some(0));
-    assert_eq!(fenced(&cluster), Some(vec![host_id(2)]));
-    cluster.view.hosts.get_mut(&host_id(2)).unwrap().heartbeat = None;
-    assert_eq!(fenced(&cluster), Some(vec![]));
-}
-
-#[test]
-fn when_most_seem_gone_it_looks_once_more() {
-    let two_of_three = |ago_ms| cluster(3).with_silent_host(2, ago_ms).with_silent_host(3, ago_ms);
-    assert_eq!(fenced(&two_of_three(6500)), None);
-    assert_eq!(fenced(&two_of_three(7099)), None);
-    assert_eq!(fenced(&two_of_three(7100)).map(|hosts| hosts.len()), Some(2));
-    let two_of_five = cluster(5).with_silent_host(2, 6000).with_silent_host(3, 6000);
-    assert_eq!(fenced(&two_of_five).map(|hosts| hosts.len()), Some(2));
-}
-
-#[test]
-fn a_host_that_is_alone_is_left_in_peace() {
-    assert_eq!(fenced(&cluster(1).with_silent_host(1, 60_000)), Some(vec![]));
-}
-
-#[test]
-fn a_witness_is_no_host_to_give_up_or_to_take_over() {
-    let silent = |cluster: Cluster| fenced(&cluster.with_silent_host(1, 6000));
-    assert_eq!(silent(cluster(2).with_witness(3)), Some(vec![host_id(1)]));
-    assert_eq!(silent(cluster(1).with_witness(2)), Some(vec![]));
-    assert_eq!(fenced(&cluster(2).with_witness(3)), Some(vec![]));
-}
-
-#[test]
-fn a_guard_that_may_be_late_is_told_to_be_early() {
-    let timings = Timings::default();
-    assert_eq!(freeze_margin_ms(&timings, true), 0);
-    assert_eq!(freeze_margin_ms(&timings, false), 1000);
-    let wide = Timings::new(plasmavmc_types::TimingsFields {
-        failover_after_ms: 7000,
-        ..*timings
-    });
-    assert_eq!(freeze_margin_ms(&wide.unwrap(), false), 0);
-}
-
-fn timings(heartbeat_ms: u64, freeze_after_ms: u64, failover_after_ms: u64) -> Timings {
-    let fields = plasmavmc_types::TimingsFields {
-        heartbeat_ms,
-        freeze_after_ms,
-        failover_after_ms,
-    };
-    Timings::new(fields).unwrap()
-}
-
-/// Three hosts. The last heartbeat of the second one was sent under these terms.
-fn heartbeats_under(lease_ms: u64, failover_ms: u64) -> Cluster {
-    let contact = cluster(3).heard.contact;
-    let mut cluster = Cluster::with_hosts(1)
-        .with_host(2, |heartbeat| {
-            (heartbeat.lease_ms, heartbeat.failover_ms) = (lease_ms, failover_ms)
+fn when_most_seem_gone_it_waits_one_heartbeat_longer() {
+    let silent = |for_ms| {
+        (2..=3).fold(with_silent(5, for_ms), |cluster, host| {
+            cluster.with_silent_host(host, for_ms)
         })
-        .with_host(3, |_| ())
-        .with_leader_tenure(60_000);
-    cluster.heard.contact = contact;
-    cluster
-}
-
-#[test]
-fn a_host_that_has_not_learnt_of_a_change_is_judged_by_the_terms_of_its_last_heartbeat() {
-    let check = |(lease_ms, failover_ms), today: Timings, ago_ms, is_fenced: bool| {
-        let mut cluster = heartbeats_under(lease_ms, failover_ms).with_silent_host(2, ago_ms);
-        cluster.view.edit_settings(|config| config.timings = today);
-        let expected: &[HostId] = if is_fenced { &[host_id(2)] } else { &[] };
-        assert_eq!(
-            fenced(&cluster).as_deref(),
-            Some(expected),
-            "{failover_ms} {ago_ms} {today:?}"
-        );
     };
-    // The timings were shortened, and the host's heartbeat does not contain them yet.
-    check((8000, 10_000), timings(500, 2500, 3500), 9999, false);
-    check((8000, 10_000), timings(500, 2500, 3500), 10_000, true);
-    // Now it contains them.
-    check((2500, 3500), timings(500, 2500, 3500), 3499, false);
-    check((2500, 3500), timings(500, 2500, 3500), 3500, true);
-    // The timings were lengthened, and the host's heartbeat does not contain them yet. That can only make the leader
-    // wait longer.
-    check((2500, 3500), timings(1000, 8000, 10_000), 9999, false);
-    check((2500, 3500), timings(1000, 8000, 10_000), 10_000, true);
+    assert_eq!(steps(&silent(6999)), NOTHING);
+    assert_eq!(steps(&silent(7000)), ["close"; 3]);
 }
 
 #[test]
-fn when_most_seem_gone_each_is_looked_at_once_more_after_its_own_time() {
-    let two_of_three = |ago_ms| {
-        heartbeats_under(8000, 10_000)
-            .with_silent_host(2, ago_ms)
-            .with_silent_host(3, ago_ms)
-    };
-    assert_eq!(fenced(&two_of_three(9999)), Some(vec![host_id(3)]));
-    assert_eq!(fenced(&two_of_three(11_099)), None);
-    assert_eq!(fenced(&two_of_three(11_100)).map(|hosts| hosts.len()), Some(2));
-}
-
-#[test]
-fn a_host_that_may_heartbeat_less_often_gets_longer_to_be_heard_after_a_gap() {
-    let check = |(lease_ms, failover_ms), flowing_for_ms, is_heard: bool| {
-        let mut cluster = heartbeats_under(lease_ms, failover_ms).with_silent_host(2, 60_000);
-        cluster.heard.contact.gapless_for_ms = flowing_for_ms;
-        assert_eq!(fenced(&cluster).is_some(), is_heard, "{lease_ms} {flowing_for_ms}");
-    };
-    check((4000, 6000), 2499, false);
-    check((4000, 6000), 2500, true);
-    check((8000, 12_000), 7999, false);
-    check((8000, 12_000), 8000, true);
-}
-
-#[test]
-fn without_a_guard_a_host_heartbeats_for_the_time_of_a_lease() {
-    let check =
-        |gone_for_ms, timings, heartbeats| assert_eq!(heartbeats_without_guard(gone_for_ms, &timings), heartbeats);
-    check(0, Timings::default(), true);
-    check(3999, Timings::default(), true);
-    check(4000, Timings::default(), false);
-    check(4000, timings(1000, 8000, 10_000), true);
+fn a_host_that_no_other_could_take_over_from_is_left_in_peace() {
+    assert_eq!(steps(&with_silent(1, 60_000)), NOTHING);
+    assert_eq!(steps(&with_silent(1, 60_000).with_witness(2).with_witness(3)), NOTHING);
+    assert_eq!(steps(&with_silent(2, 60_000).with_witness(3)), ["close"]);
 }

@@ -1,17 +1,13 @@
 use plasmavmc_types::{HaPolicy, SessionState};
 
 use super::*;
-use crate::view::{ObserverConnectivity, Stored};
+use crate::view::Stored;
 
 /// A leader in good contact.
 pub fn listening(mut cluster: Cluster) -> Cluster {
     cluster.heard.leading_for_ms = Some(60_000);
-    cluster.heard.contact = ObserverConnectivity {
-        quorum_age_ms: Some(100),
-        gapless_for_ms: 60_000,
-        listening_for_ms: 600_000,
-        ..ObserverConnectivity::default()
-    };
+    cluster.heard.listening_for_ms = 600_000;
+    cluster.heard.voters.gapless_for_ms = Some(60_000);
     cluster
 }
 
@@ -45,6 +41,9 @@ fn a_silent_host_is_fenced_and_what_it_ran_leased_starts_elsewhere() {
     let alive = leased(Cluster::with_hosts(3).with_vm(1).with_placement(1, 1), 1);
     check(&listening(alive.clone().with_silent_host(1, 5000)), &[]);
     let silent = listening(alive.with_silent_host(1, 6000));
+    let closing = after(&silent, &check(&silent, &[ControlActionKind::Closing]));
+    check(&closing, &[]);
+    let silent = closing.with_grants_run_out(1);
     let actions = plan_of(&silent);
     assert_eq!(
         actions.len(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_core::leases::Lease;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::conditions::NO_GUARD;
 use plasmavmc_store::clock::boottime_ms;
@@ -11,6 +12,7 @@ use rustix::process::{Signal, kill_process, test_kill_process};
 use uuid::Uuid;
 
 use super::place::{SOON, TestHost, at_a_place, pid_of, small, small_with};
+use crate::agent::HostAgent;
 
 fn epoch_of(view: &ClusterView, host: HostId) -> Option<Session> {
     Some(view.hosts.get(&host)?.session.as_ref()?.value)
@@ -23,26 +25,24 @@ async fn until_open(place: &TestHost, epoch: u64) -> Session {
     place.until("open", SOON, look).await
 }
 
-/// Waits for two more heartbeats of the session.
-async fn heartbeats(place: &TestHost, session: Session) {
-    let sequence = |view: &ClusterView| {
-        let heartbeat = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value;
-        heartbeat.is_in_open_session(&session).then_some(heartbeat.sequence.0)
-    };
-    let first = place.until("heartbeats", SOON, sequence).await;
-    place
-        .until("heartbeats on", SOON, |view| {
-            sequence(view).filter(|now| *now >= first + 2)
-        })
-        .await;
+/// Waits until the lease of the session has been renewed twice.
+async fn renewals(agent: &HostAgent, session: Session) {
+    let mut rights = agent.rights.clone();
+    let mut until_ms = 0;
+    for _ in 0..3 {
+        let is_later = |lease: Lease| lease.epoch == session.epoch && lease.until_ms > until_ms;
+        let renewed = rights.wait_for(|rights| rights.lease.is_some_and(is_later));
+        let lease = tokio::time::timeout(SOON, renewed).await.unwrap().unwrap().lease;
+        until_ms = lease.unwrap().until_ms;
+    }
 }
 
 #[test]
-fn a_host_heartbeats_in_its_session_and_a_restarted_server_goes_on_in_it() {
+fn a_host_renews_its_lease_and_a_restarted_server_goes_on_in_it() {
     at_a_place(async |place| {
         let agent = place.agent().await;
         let session = until_open(&place, 1).await;
-        heartbeats(&place, session).await;
+        renewals(&agent, session).await;
         let heartbeat = place
             .cache
             .read(|view| view.hosts[&place.host].heartbeat.clone().unwrap().value);
@@ -59,7 +59,7 @@ fn a_host_heartbeats_in_its_session_and_a_restarted_server_goes_on_in_it() {
         agent.stop().await;
 
         let agent = place.agent().await;
-        heartbeats(&place, session).await;
+        renewals(&agent, session).await;
         agent.stop().await;
     });
 }
@@ -72,7 +72,7 @@ fn a_fenced_host_opens_the_next_epoch_and_keeps_its_vms() {
         let before = place.until_running(vm).await;
         place.fence().await;
         let session = until_open(&place, 2).await;
-        heartbeats(&place, session).await;
+        renewals(&agent, session).await;
         assert_eq!(place.status(vm).unwrap().value.process, before.process);
         agent.stop().await;
     });
@@ -117,7 +117,7 @@ fn a_host_whose_guard_cannot_come_back_falls_silent_until_one_runs_again() {
         );
         place.mend_guard();
         let session = until_open(&place, 2).await;
-        heartbeats(&place, session).await;
+        renewals(&agent, session).await;
         agent.stop().await;
     });
 }

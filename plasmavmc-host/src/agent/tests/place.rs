@@ -5,8 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::leases::{LeaseDeps, LeaseService};
 use chainfire::kv::Kv;
 use chainfire::kv::memory::MemoryKv;
+use chainfire::log::LoggedMembership;
+use chainfire::types::{Membership, Peer, StoredMembership};
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
 use plasmavmc_disks::images;
 use plasmavmc_disks::images::ImageManager;
@@ -151,10 +154,37 @@ impl TestHost {
             config,
             voters: tokio::sync::watch::channel(voters).1,
             tls: tls(),
+            leases: self.start_leases(),
+            vm_loop: Default::default(),
             control: tokio::runtime::Handle::current(),
             stop: self.stop.clone(),
         };
         HostAgent::start(parts).await.unwrap()
+    }
+
+    /// This host is the only voter, whatever the host agent is told.
+    fn start_leases(&self) -> LeaseService {
+        let voters = Membership::new(vec![[1].into()], BTreeMap::from([(1, Peer::default())])).unwrap();
+        let membership = LoggedMembership {
+            member: 1,
+            last: StoredMembership::new(None, voters),
+            changes: 1,
+            ..LoggedMembership::default()
+        };
+        let deps = LeaseDeps {
+            host: self.host,
+            socket: crate::leases::bind("127.0.0.1:0".parse().unwrap()).unwrap(),
+            tls: Authority::generate().unwrap().host_tls(self.host, &[]).unwrap(),
+            kv: Arc::clone(&self.kv),
+            cache: self.cache.clone(),
+            membership: tokio::sync::watch::channel(membership).1,
+            resolved: tokio::sync::watch::channel(BTreeMap::new()).1,
+            leadership: tokio::sync::watch::channel(false).1,
+            control: tokio::runtime::Handle::current(),
+            runtime: tokio::runtime::Handle::current(),
+            stop: self.stop.clone(),
+        };
+        LeaseService::start(deps).unwrap()
     }
 
     async fn set_up(&self, is_shared: bool) -> (Arc<Hypervisor>, AgentConfig) {

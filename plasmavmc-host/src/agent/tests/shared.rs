@@ -7,9 +7,9 @@ use plasmavmc_disks::pools::Pools;
 use plasmavmc_guard::client::Client;
 use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{
-    BootId, DesiredPower, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HeartbeatSequence,
-    HostCapacity, HostId, HostInfo, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName,
-    RestartPolicy, Session, SessionState, ShortName, Usage, VmId,
+    BootId, DesiredPower, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HostCapacity, HostId,
+    HostInfo, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName, RestartPolicy, Session,
+    SessionState, ShortName, Usage, VmId,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
@@ -43,7 +43,7 @@ async fn neighbour(place: &TestHost) -> SharedPoolProbes {
         epoch: Epoch::FIRST,
         instance,
         boot_id,
-        sequence: HeartbeatSequence(1),
+        at_ms: 1,
         lease_ms: 4000,
         failover_ms: 6000,
         capacity: HostCapacity { vcpus: 1, memory_mb: 1 },

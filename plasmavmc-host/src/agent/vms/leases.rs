@@ -1,8 +1,7 @@
 //! Leased VMs are frozen before the deadline, and thawed once it is proven that they are still placed here. A VM can
 //! become leased while it runs, and can stop being leased.
 //!
-//! Must never: thaw a VM without a read of its placement that was sent after a heartbeat of the open session was
-//! committed.
+//! Must never: thaw a VM without a read of its placement that was sent while the open session had a lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use chainfire::kv::{Consistency, Kv};
 use futures::FutureExt;
 use plasmavmc_core::reconcile::{FREEZE_EARLY_MS, HostSnapshot, LeaseActivity, MachinePhase, OwnLease};
+use plasmavmc_core::session::HostRights;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
@@ -32,8 +32,10 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl VmManager {
     pub(super) fn own_lease(&self) -> OwnLease {
+        // This loop may have waited for a disk, and the lease has been renewed meanwhile.
+        let lease = self.deps.rights.borrow().lease;
         OwnLease {
-            left_ms: self.rights.lease_left_ms(boottime_ms()),
+            left_ms: HostRights { lease, ..self.rights }.lease_left_ms(boottime_ms()),
             voters: *self.deps.voters.borrow(),
         }
     }

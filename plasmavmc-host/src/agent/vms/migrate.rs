@@ -26,7 +26,7 @@ impl VmManager {
         Some(MigrationLink {
             cache: self.deps.cache.clone(),
             tls: Arc::clone(&self.deps.tls),
-            rights: self.deps.rights.clone(),
+            kv: Arc::clone(&self.deps.kv),
             vm,
             migration: snapshot.vms.get(&vm)?.stored.migration.as_ref()?.value.clone(),
         })

@@ -86,6 +86,7 @@ pub struct VmManagerDeps {
     pub cache: Cache,
     pub provisioner: Arc<Provisioner>,
     pub rights: watch::Receiver<HostRights>,
+    pub busy_since: watch::Sender<Option<Instant>>,
     pub voters: watch::Receiver<usize>,
     pub usage: watch::Sender<HostUsage>,
     pub consoles: ConsoleHub,
@@ -195,7 +196,10 @@ impl VmManager {
                         self.mark_all_dirty();
                     }
                 },
-                Ok(()) = rights.changed() => self.on_rights_changed(*rights.borrow()),
+                Ok(()) = rights.changed() => {
+                    let changed = *rights.borrow();
+                    self.on_rights_changed(changed);
+                }
                 // A pool is nearly full, or has free space again.
                 Ok(()) = pool_space.changed() => self.on_pool_space_changed(),
                 // The lease ends soon, so leased guests have to be frozen.
@@ -206,7 +210,9 @@ impl VmManager {
                     self.retry_adoptions();
                 }
             }
+            self.deps.busy_since.send_replace(Some(Instant::now()));
             self.reconcile_dirty();
+            self.deps.busy_since.send_replace(None);
         }
     }
 
@@ -404,7 +410,7 @@ impl VmManager {
                 ));
             }
         }
-        super::send_if_changed(&self.deps.usage, HostUsage { usage, warnings });
+        task::send_if_changed(&self.deps.usage, HostUsage { usage, warnings });
     }
 
     /// Releases all machines. QEMUs keep running.

@@ -7,13 +7,10 @@ use plasmavmc_api::simulated::{self, FaultyLink};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::members::FakeMembers;
-use crate::control::{Controller, ControllerPeers, PeerProbe};
+use crate::control::Controller;
 
 pub struct ControllerFixture {
     pub inner: simulated::SimulatedCluster,
-    /// The other members, as a leader asks them.
-    pub members: Arc<FakeMembers>,
 }
 
 impl std::ops::Deref for ControllerFixture {
@@ -44,7 +41,6 @@ impl ControllerFixture {
     pub async fn of_hosts(count: usize) -> Self {
         Self {
             inner: simulated::SimulatedCluster::with_hosts(count).await,
-            members: Arc::default(),
         }
     }
 
@@ -60,13 +56,9 @@ impl ControllerFixture {
         let stop = self.stop.child_token();
         let link = Arc::new(FaultyLink::new(Arc::clone(&self.store)));
         let kv: Arc<dyn Kv> = Arc::clone(&link) as Arc<dyn Kv>;
-        let others = ControllerPeers {
-            local_host: self.backend.host,
-            members: Arc::clone(&self.members) as Arc<dyn PeerProbe>,
-        };
         TestController {
             link,
-            controller: Controller::start(kv, self.cache.clone(), leadership, others, stop.clone()),
+            controller: Controller::start(kv, self.cache.clone(), leadership, || {}, stop.clone()),
             leads,
             stop,
         }

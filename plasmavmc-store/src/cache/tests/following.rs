@@ -27,16 +27,17 @@ async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
         let stored = &view.vms[&vm];
         assert_eq!(
             stored.record.as_ref().map(|s| (&s.value, s.revision)),
-            Some((&full_vm_record(), 5))
+            Some((&full_vm_record(), 6))
         );
-        assert_eq!(stored.placement.as_ref().map(|s| s.revision), Some(6));
+        assert_eq!(stored.placement.as_ref().map(|s| s.revision), Some(7));
         assert_eq!(
             stored.status.as_ref().map(|s| (&s.value, s.revision)),
-            Some((&vm_status(), 7))
+            Some((&vm_status(), 8))
         );
         let stored = &view.hosts[&host];
         assert_eq!(stored.record.as_ref().map(|s| &s.value), Some(&host_record()));
         assert_eq!(stored.session.as_ref().map(|s| s.revision), Some(3));
+        assert_eq!(stored.closing.as_ref().map(|s| s.revision), Some(4));
         assert_eq!(stored.heartbeat.as_ref().map(|s| &s.value), Some(&heartbeat(0x0102)));
         assert_eq!(view.find_vm(&"web-1".parse::<VmRef>().unwrap()), Some(vm));
         assert_eq!(view.find_vm(&"101".parse::<VmRef>().unwrap()), Some(vm));
@@ -163,41 +164,15 @@ async fn before_the_first_listing_nothing_is_claimed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
-    let (store, host) = (MemoryKv::default(), host_id(1));
-    let heartbeat_at = async |site: &CacheFixture, sequence| {
-        let revision = site.put(Entry::Heartbeat(host, heartbeat(sequence))).await;
-        site.caught_up().await;
-        revision
-    };
-    let is_heard = |site: &CacheFixture, now| {
-        let heard = site.cache.heartbeat_ages(now);
-        heard.age_ms[&host] < heard.contact.listening_for_ms
-    };
-    let passes = || tokio::time::sleep(Duration::from_secs(1));
-    put(&store, &Entry::Heartbeat(host, heartbeat(1))).await;
-    let site = CacheFixture::new(store);
-    *site.link.has_no_leader.lock() = true;
+async fn a_host_that_the_voters_hear_needs_no_heartbeat_and_their_report_ages() {
+    let (site, host) = (CacheFixture::started().await, host_id(1));
+    site.put(Entry::Heartbeat(host, heartbeat(1))).await;
     site.caught_up().await;
-    passes().await;
-    // Committed before the cache started, and applied only now.
-    let replayed = heartbeat_at(&site, 2).await;
-    passes().await;
-    assert_eq!(site.cache.listening_revision(), None);
-    assert!(!is_heard(&site, Instant::now()));
-
-    *site.link.has_no_leader.lock() = false;
-    passes().await;
-    assert_eq!(site.cache.listening_revision(), Some(replayed));
-    assert!(!is_heard(&site, Instant::now()));
-    let live = heartbeat_at(&site, 3).await;
-    passes().await;
-    assert!(is_heard(&site, Instant::now()));
-    assert!(live > replayed);
-    // It stays so after another listing.
-    site.behind_its_back(async |site: &CacheFixture| {
-        site.put(Entry::Heartbeat(host, heartbeat(4))).await;
-    })
-    .await;
-    assert_eq!(site.cache.listening_revision(), Some(replayed));
+    tokio::time::advance(Duration::from_secs(20)).await;
+    site.cache.set_voter_reports(plasmavmc_core::quorum::VoterReports {
+        heard_ms: [(host, 300)].into(),
+        ..Default::default()
+    });
+    let later = Instant::now() + Duration::from_secs(1);
+    assert_eq!(site.cache.heartbeat_ages(later).age_ms[&host], 1300);
 }

@@ -145,7 +145,6 @@ impl ReportedChanges {
 fn state(cache: &Cache) -> CacheState {
     let mut state = cache.shared.state.read().clone();
     state.last_heartbeat.clear();
-    state.flow = Default::default();
     state
 }
 

@@ -78,20 +78,6 @@ async fn a_listing_is_no_sign_of_life() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_is_overtaken_again_and_again_is_no_gap() {
-    let site = CacheFixture::started().await;
-    for sequence in 1..=6 {
-        tokio::time::advance(Duration::from_secs(1)).await;
-        site.behind_its_back(async |site: &CacheFixture| {
-            site.put(Entry::Heartbeat(host_id(1), heartbeat(sequence))).await;
-        })
-        .await;
-    }
-    let flowing_ms = site.cache.heartbeat_ages(Instant::now()).contact.gapless_for_ms;
-    assert!(flowing_ms >= 5000, "{flowing_ms}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_new_mirror_has_just_heard_of_every_host_there_is() {
     let first = CacheFixture::started().await;
     first.put(Entry::Heartbeat(host_id(1), heartbeat(1))).await;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::session::{HostRights, HostSession, SessionStep};
+use plasmavmc_core::leases::{LeaseStatus, Leases};
+use plasmavmc_core::session::{HostRights, HostSession};
 
 use crate::breaks::Break;
 use crate::ids;
@@ -37,27 +38,24 @@ impl World {
         here.leader_contact_ms = self.now_ms;
         let contact = SessionDriver {
             session: HostSession::new(here.host, here.instance, here.boot),
-            step: SessionStep::Wait {
-                until_ms: 0,
-                blocker: None,
-            },
+            is_waiting: true,
+            sent_usage: None,
+            lease_status: LeaseStatus::default(),
             awaited_event: 0,
             rights: HostRights::default(),
-            heartbeat_index: 0,
+            renewal_index: 0,
             previous_session_index: 0,
         };
         here.server = Some(SimServer {
             run,
             began_ms: self.now_ms,
-            listening_since: None,
-            uptimes: Default::default(),
+            leases: Leases::new(here.host, run, local),
+            lease_timer_ms: None,
+            has_read_for: None,
             ready: false,
             applied: here.applied,
             apply_until: here.applied,
             last_heartbeat_ms: listed,
-            last_applied_ms: local,
-            applying_since_ms: local,
-            quorum_ms: None,
             leadership: None,
             contact,
             entries: BTreeMap::new(),
@@ -75,7 +73,8 @@ impl World {
         let runs_vms = !here.witness;
         self.mount_nfs(site);
         self.log_fact(|| format!("server of {name} starts"));
-        self.schedule_in(10, SimEvent::StartupRead { site, run });
+        self.tell_membership(site);
+        self.tell_facts(site);
         if runs_vms {
             self.schedule_in(1, SimEvent::Tick { site, run });
             self.schedule_in(20, SimEvent::SessionTimer { site, run, number: 0 });

@@ -2,51 +2,58 @@
 //! badly as possible.
 
 use plasmavmc_core::session::{
-    HostSession, Lease, NextHeartbeat, SessionInput, SessionStep, StoredSessionState, may_have_running_vms,
+    HostSession, NextHeartbeat, SessionInput, SessionStep, StoredSessionState, ViewedSession,
 };
 use plasmavmc_core::stored::Key;
 use plasmavmc_core::terms::LeaseTerms;
 use plasmavmc_core::transaction::Transaction;
-use plasmavmc_core::view::revision_of;
-use plasmavmc_types::{HeartbeatSequence, HostCapacity, HostInfo, PoolName, Usage};
+use plasmavmc_types::{HostCapacity, HostInfo, PoolName, Session, Usage};
 
 use crate::breaks::Break;
-use crate::store::{ReadPurpose, ReplyTo, SentHeartbeat, SimTxn, TxnAuthor, TxnOutcome};
+use crate::store::{ReadPurpose, ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 use crate::world::{SimEvent, World};
 
-const SESSION_READ_TIMEOUT_MS: u64 = 3000;
+/// The store ends its calls after this time.
+const CALL_TIMEOUT_MS: u64 = 4000;
+const APPLIED_POLL_INTERVAL_MS: u64 = 10;
 
 impl World {
-    fn session_inputs(&self, site: usize) -> SessionInput {
-        let now_ms = self.local_ms(site);
-        SessionInput {
-            now_ms,
+    fn session_inputs(&self, site: usize) -> Option<SessionInput> {
+        let here = &self.sites[site];
+        let contact = &here.server.as_ref()?.contact;
+        Some(SessionInput {
+            now_ms: self.local_ms(site),
             timings: self.timings(site),
-            is_guard_timely: true,
-            guard_gone_ms: self.sites[site].guard_gone_ms.map(|since| now_ms.saturating_sub(since)),
-            view_revision: self.store.commit_at(self.sites[site].applied).view.revision,
-        }
+            has_guard: here.guard_gone_ms.is_none(),
+            has_news: contact.sent_usage != Some(self.usage(site)) || self.is_eager_to_shorten(site),
+            leases: contact.lease_status,
+            view: ViewedSession::of(&self.store.commit_at(here.applied).view, here.host),
+        })
+    }
+
+    fn is_eager_to_shorten(&self, site: usize) -> bool {
+        let view = &self.store.commit_at(self.sites[site].applied).view;
+        let stored = view.hosts.get(&self.sites[site].host).and_then(|it| it.stored_terms());
+        self.has_break(Break::ShorterAtOnce) && stored != Some(LeaseTerms::from_timings(&view.timings()))
     }
 
     /// The wait has ended, with a result or by a timeout.
     pub fn on_session_timer(&mut self, site: usize, run: u64, number: u64) {
-        let is_retried = self.has_break(Break::HeartbeatRetried);
-        let Some(server) = self.sites[site].server_for_run(run) else {
-            return;
-        };
-        match server.contact.step {
-            _ if server.contact.awaited_event != number => {}
-            SessionStep::Send(heartbeat) if is_retried && !heartbeat.opens_session() => {
-                self.send_heartbeat(site, run, heartbeat)
-            }
-            _ => self.step_session(site, run, HostSession::next_step),
+        if self.is_awaited(site, run, number) {
+            self.step_session(site, run, HostSession::next_step);
         }
     }
 
-    /// A guard has started: a session that waits for one continues.
-    pub fn on_guard_started(&mut self, site: usize) {
+    fn is_awaited(&mut self, site: usize, run: u64, number: u64) -> bool {
+        let server = self.sites[site].server_for_run(run);
+        server.is_some_and(|server| server.contact.awaited_event == number)
+    }
+
+    /// A guard has started, or the status of the leases has changed: a session that waits continues.
+    pub fn wake_session(&mut self, site: usize) {
         if let Some(server) = &self.sites[site].server
-            && matches!(server.contact.step, SessionStep::Wait { .. })
+            && server.contact.is_waiting
+            && !self.sites[site].witness
         {
             let (run, number) = (server.run, server.contact.awaited_event);
             self.schedule_in(1, SimEvent::SessionTimer { site, run, number });
@@ -59,18 +66,18 @@ impl World {
         run: u64,
         take: impl FnOnce(&mut HostSession, &SessionInput) -> SessionStep,
     ) {
-        let now = self.session_inputs(site);
+        let Some(now) = self.session_inputs(site) else { return };
         let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let contact = &mut server.contact;
         let step = take(&mut contact.session, &now);
-        contact.step = step;
-        let session = contact.session.rights().session;
+        contact.is_waiting = matches!(step, SessionStep::Wait { .. });
+        let session = contact.session.own_session();
         let before = std::mem::replace(&mut contact.rights.session, session);
         if session != before {
             if let Some(lost) = before {
-                contact.previous_session_index = contact.heartbeat_index;
+                contact.previous_session_index = contact.renewal_index;
                 let name = self.sites[site].name.clone();
                 self.log_detail(|| format!("{name} has lost its session {}", lost.epoch));
             }
@@ -82,11 +89,13 @@ impl World {
                 self.set_session_timer(site, run, in_ms);
             }
             SessionStep::Read => {
-                let number = self.set_session_timer(site, run, SESSION_READ_TIMEOUT_MS);
+                let number = self.set_session_timer(site, run, CALL_TIMEOUT_MS);
                 self.send_linearizable_read(site, run, ReadPurpose::Session { number });
             }
+            SessionStep::Close(change) => self.propose_for_session(site, run, change, "closing"),
             SessionStep::Send(heartbeat) => self.send_heartbeat(site, run, heartbeat),
         }
+        self.step_leases(site);
     }
 
     fn set_session_timer(&mut self, site: usize, run: u64, in_ms: u64) -> u64 {
@@ -99,23 +108,29 @@ impl World {
     }
 
     fn send_heartbeat(&mut self, site: usize, run: u64, heartbeat: NextHeartbeat) {
+        let label = if heartbeat.opens_session { "open" } else { "heartbeat" };
+        let usage = self.usage(site);
         let Some(change) = self.heartbeat_transaction(site, heartbeat) else {
             return;
         };
-        let timeout_ms = match self.has_break(Break::NoAnswerTimeout) {
-            true => 20_000,
-            false => self.sites[site].clock.to_real_ms(heartbeat.timeout_ms),
-        };
-        let sent = SentHeartbeat {
-            number: self.set_session_timer(site, run, timeout_ms),
-            epoch: heartbeat.session.epoch,
-            opens_session: heartbeat.opens_session(),
-            at_ms: self.local_ms(site),
-            lease_ms: self.timings(site).freeze_after_ms,
-        };
-        let what = if sent.opens_session { "open" } else { "heartbeat" };
-        let txn = SimTxn::new(change, TxnAuthor::Session(site), what);
-        self.propose_txn(site, txn, ReplyTo::Heartbeat { run, sent });
+        if let Some(server) = self.sites[site].server_for_run(run) {
+            server.contact.sent_usage = Some(usage);
+        }
+        self.propose_for_session(site, run, change, label);
+    }
+
+    fn propose_for_session(&mut self, site: usize, run: u64, change: Transaction, label: &'static str) {
+        let number = self.set_session_timer(site, run, CALL_TIMEOUT_MS);
+        let txn = SimTxn::new(change, TxnAuthor::Session(site), label);
+        self.propose_txn(site, txn, ReplyTo::Session { run, number });
+    }
+
+    fn usage(&self, site: usize) -> Usage {
+        let alive = self.sites[site].qemus.values().filter(|qemu| qemu.is_alive());
+        Usage {
+            vms: alive.map(|_| 1).sum(),
+            ..Usage::default()
+        }
     }
 
     fn heartbeat_transaction(&self, site: usize, mut heartbeat: NextHeartbeat) -> Option<Transaction> {
@@ -136,20 +151,16 @@ impl World {
             ..HostInfo::default()
         };
         self.fences.report_pools(&here.name, &mut facts);
-        if self.has_break(Break::ShorterAtOnce) {
+        let has_just_started = self.now_ms < here.server.as_ref()?.began_ms + CALL_TIMEOUT_MS;
+        if self.has_break(Break::ShorterAtOnce) || (self.has_break(Break::ShorterAfterStart) && has_just_started) {
             heartbeat.terms = LeaseTerms::from_timings(&self.timings(site));
         }
-        let usage = Usage {
-            vms: here.qemus.values().filter(|qemu| qemu.is_alive()).map(|_| 1).sum(),
-            ..Usage::default()
-        };
-        let mut change = heartbeat.transaction(capacity, usage, facts).ok()?;
-        let (no_session, no_epoch) = (Break::NoSessionRevision, Break::OpenWithoutEpoch);
-        if self.has_break(if heartbeat.opens_session() {
-            no_epoch
-        } else {
-            no_session
-        }) {
+        let change = heartbeat.transaction(self.wall_ms(site), capacity, self.usage(site), facts);
+        let mut change = change.ok()?;
+        if self.has_break(Break::TermsWithoutTimings) {
+            change.expects.remove(&Key::CONFIG);
+        }
+        if heartbeat.opens_session && self.has_break(Break::OpenWithoutEpoch) {
             change
                 .expects
                 .retain(|key, _| !matches!(key, Key::Session(_) | Key::Heartbeat(_)));
@@ -157,79 +168,51 @@ impl World {
         Some(change)
     }
 
-    pub fn on_heartbeat_result(&mut self, site: usize, run: u64, sent: SentHeartbeat, outcome: TxnOutcome) {
-        let local = self.local_ms(site);
-        let (from_answer, late_counts) = (
-            self.has_break(Break::DeadlineFromAnswer),
-            self.has_break(Break::LateAnswerExtends),
-        );
-        let Some(server) = self.sites[site].server_for_run(run) else {
+    pub fn on_session_result(&mut self, site: usize, run: u64, number: u64, outcome: TxnOutcome) {
+        if !self.is_awaited(site, run, number) {
             return;
-        };
-        let is_late = server.contact.awaited_event != sent.number;
+        }
         match outcome {
-            TxnOutcome::Done(_) if is_late && !late_counts => return,
-            TxnOutcome::Done(_) if is_late => {}
             TxnOutcome::Done(revision) => self.step_session(site, run, |host, now| host.on_committed(revision, now)),
-            _ if is_late => return,
-            TxnOutcome::Raced => return self.step_session(site, run, HostSession::on_conflict),
-            TxnOutcome::Unknown => return self.step_session(site, run, HostSession::next_step),
+            TxnOutcome::Raced => self.step_session(site, run, HostSession::on_conflict),
+            TxnOutcome::Unknown => self.step_session(site, run, HostSession::next_step),
         }
-        if sent.opens_session {
-            return;
-        }
-        // A break calculates the lease differently from the real code.
-        let from_ms = match () {
-            () if from_answer || is_late => Some(local),
-            () if self.has_break(Break::HeartbeatRetried) => Some(sent.at_ms),
-            () => None,
-        };
-        let broken = from_ms.map(|from_ms| Lease {
-            epoch: sent.epoch,
-            until_ms: from_ms + sent.lease_ms,
-        });
-        let Some(server) = self.sites[site].server_for_run(run) else {
-            return;
-        };
-        let contact = &mut server.contact;
-        let Some(lease) = broken.or(contact.session.rights().lease) else {
-            return;
-        };
-        (contact.rights.lease, contact.heartbeat_index) = (Some(lease), server.applied);
-        self.extend_lease(site, lease.epoch, lease.until_ms);
-        self.schedule_reconcile(site, 2);
     }
 
+    /// The read is answered when the server has applied what it has to show.
     pub fn on_session_read(&mut self, site: usize, run: u64, number: u64, index: usize) {
-        let found = self.stored_session(site, index);
-        let server = self.sites[site].server_for_run(run);
-        if server.is_some_and(|server| server.contact.awaited_event == number) {
-            self.step_session(site, run, |host, now| host.on_state_read(&found, now));
+        if !self.is_awaited(site, run, number) {
+            return;
         }
+        if self.sites[site].applied < index {
+            let event = SimEvent::SessionRead {
+                site,
+                run,
+                number,
+                index,
+            };
+            return self.schedule_in(APPLIED_POLL_INTERVAL_MS, event);
+        }
+        let (found, reports) = (self.stored_session(site), self.heartbeat_ages(site).voters);
+        self.step_session(site, run, |host, now| host.on_state_read(&found, &reports, now));
     }
 
     /// The stored state of a host, as that host sees it.
-    fn stored_session(&self, site: usize, index: usize) -> StoredSessionState {
-        let (me, view) = (&self.sites[site], &self.store.commit_at(index).view);
-        let stored = view.hosts.get(&me.host);
-        let mut session = stored.and_then(|host| host.session.clone());
-        let heartbeat = stored.and_then(|host| host.heartbeat.as_ref());
-        let holder = session.as_ref().map(|it| (it.value.instance, it.value.boot_id));
-        let mut may_run_vms = may_have_running_vms(view, me.host) && !self.has_break(Break::StrangerAfterFence);
-        let is_stranger = me.is_clone && holder != Some((me.instance, me.boot));
-        if let Some(session) = session
-            .as_mut()
-            .filter(|_| is_stranger && self.has_break(Break::SecondInstanceEarly))
+    fn stored_session(&self, site: usize) -> StoredSessionState {
+        let me = &self.sites[site];
+        let is_dead = |session: &Session| !me.is_clone && me.past_boots.contains(&(session.instance, session.boot_id));
+        let mut state = StoredSessionState::of(&self.store.commit_at(me.applied).view, me.host, is_dead);
+        if self.has_break(Break::StrangerAfterFence) {
+            state.may_run_vms = false;
+        }
+        if self.has_break(Break::SecondInstanceEarly)
+            && me.is_clone
+            && let Some(session) = &mut state.host.session
+            && session.value.instance != me.instance
         {
-            (session.value, may_run_vms) = (session.value.fenced(), false);
+            session.value = session.value.fenced();
+            state.may_run_vms = false;
         }
-        StoredSessionState {
-            session,
-            is_holder_dead: !me.is_clone && holder.is_some_and(|holder| me.past_boots.contains(&holder)),
-            may_run_vms,
-            heartbeat_revision: revision_of(heartbeat),
-            sequence: heartbeat.map_or(HeartbeatSequence(0), |heartbeat| heartbeat.value.sequence),
-            terms: heartbeat.map(|heartbeat| LeaseTerms::from_heartbeat(&heartbeat.value)),
-        }
+        state
     }
 }

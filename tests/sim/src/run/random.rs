@@ -2,6 +2,8 @@
 
 mod faults;
 mod fences;
+mod leases;
+mod plots;
 mod replicas;
 mod rules;
 
@@ -12,6 +14,7 @@ use crate::rng::Rng;
 use crate::setup::{Delays, DiskSetup, HostSetup, SimSetup, VmSetup};
 use crate::world::external::ExternalEvent;
 use faults::FaultGenerator;
+use plots::Plot;
 
 const FAULTS_FROM_MS: u64 = 8000;
 const HEAL_AT_MS: u64 = 70_000;
@@ -28,6 +31,10 @@ pub enum FaultProfile {
     Pauses,
     /// Only the switch fails: no host may be fenced.
     SwitchOutages,
+    /// Only disks stand still, and the switch blinks: no VM may be frozen, either.
+    Hesitations,
+    /// Leaders try to fence hosts that may be well, while voters restart, stall and change, and so do the timings.
+    Suspicions,
     /// A machine with a copy of a host's disk starts.
     Clone,
     /// HA is switched off and on while hosts fail and return.
@@ -45,12 +52,13 @@ impl FaultProfile {
         let default_profile = match seed % 10 {
             0 | 1 => FaultProfile::Mixed,
             2 => FaultProfile::Calls,
-            3..=5 => FaultProfile::Net,
+            3 | 4 => FaultProfile::Net,
+            5 => FaultProfile::Suspicions,
             6 => FaultProfile::Pauses,
             7 => FaultProfile::SwitchOutages,
             8 => FaultProfile::HaToggles,
             _ if seed % 20 == 9 => FaultProfile::Clone,
-            _ => FaultProfile::Calls,
+            _ => FaultProfile::Hesitations,
         };
         let replicas = if seed.is_multiple_of(7) {
             FaultProfile::SingleFailure
@@ -62,7 +70,9 @@ impl FaultProfile {
             None => default_profile,
             Some(broken) if broken.affects_replicas() => replicas,
             Some(broken) if fences::storage_of(broken).is_some() => FaultProfile::Pauses,
-            Some(Break::FenceAfterGap | Break::FenceWithoutQuorum) => FaultProfile::SwitchOutages,
+            Some(Break::GrantToAnySession) => FaultProfile::Clone,
+            Some(broken) if broken.affects_leases() => FaultProfile::Suspicions,
+            Some(Break::FenceAfterGap) => FaultProfile::SwitchOutages,
             Some(Break::SecondInstanceEarly | Break::StrangerAfterFence | Break::ClaimWithoutAttempt) => {
                 FaultProfile::Clone
             }
@@ -71,17 +81,17 @@ impl FaultProfile {
                 FaultProfile::Calls
             }
             Some(Break::GuardSleepsToo | Break::GuardHeldUp) => FaultProfile::Net,
-            Some(_) if default_profile == FaultProfile::SwitchOutages || default_profile == FaultProfile::Pauses => {
+            Some(_) if default_profile.keeps_hosts_healthy() || default_profile == FaultProfile::Pauses => {
                 FaultProfile::Net
             }
             Some(_) => default_profile,
         }
     }
-}
 
-/// Whether no host and no server fails in this simulation: then no host may be fenced.
-pub fn hosts_stay_healthy(broken: Option<Break>, seed: u64) -> bool {
-    FaultProfile::for_seed(seed, broken) == FaultProfile::SwitchOutages
+    /// Whether no host and no server fails: then no host may be fenced.
+    pub fn keeps_hosts_healthy(self) -> bool {
+        matches!(self, FaultProfile::SwitchOutages | FaultProfile::Hesitations)
+    }
 }
 
 /// The cluster of a seed, and its external events.
@@ -126,11 +136,14 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
         profile,
         events: &mut events,
     };
-    if profile == FaultProfile::SingleFailure {
-        faults.add_single_failure(HEAL_AT_MS / 2);
-    } else {
-        add_faults(&mut faults);
-        add_independent_events(&setup, profile, broken, &mut events);
+    match profile {
+        FaultProfile::SingleFailure => faults.add_single_failure(HEAL_AT_MS / 2),
+        FaultProfile::Hesitations => faults.add_hesitations(FAULTS_FROM_MS),
+        FaultProfile::Suspicions if let Some(plot) = choose_plot(seed, broken) => faults.add_plot(plot),
+        _ => {
+            add_faults(&mut faults);
+            add_independent_events(&setup, profile, broken, &mut events);
+        }
     }
     if profile == FaultProfile::Replicas {
         replicas::add_rot(&setup, broken, &mut events);
@@ -149,6 +162,16 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     fences::add(&mut setup, profile, broken, &mut events);
     events.push((HEAL_AT_MS, ExternalEvent::Heal));
     (setup, events)
+}
+
+/// Half of the seeds follow a plot.
+fn choose_plot(seed: u64, broken: Option<Break>) -> Option<Plot> {
+    match broken {
+        Some(broken) => Plot::that_reveals(broken),
+        None => Plot::ALL
+            .get(Rng::new(seed ^ 0x9107).index(2 * Plot::ALL.len()))
+            .copied(),
+    }
 }
 
 fn add_faults(faults: &mut FaultGenerator<'_>) {
@@ -215,7 +238,7 @@ fn add_independent_events(
 fn has_disk_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool {
     let may_fail = !matches!(
         profile,
-        FaultProfile::SwitchOutages | FaultProfile::Pauses | FaultProfile::Clone
+        FaultProfile::SwitchOutages | FaultProfile::Pauses | FaultProfile::Clone | FaultProfile::Suspicions
     );
     match broken {
         None => may_fail && seed % 8 == 3,
@@ -276,7 +299,9 @@ fn random_vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
         .map(|number| {
             let mut vm = VmSetup::new(&format!("vm{}", number + 1));
             vm.disks = match profile {
-                FaultProfile::Net | FaultProfile::Clone | FaultProfile::HaToggles => DiskSetup::None,
+                FaultProfile::Net | FaultProfile::Clone | FaultProfile::HaToggles | FaultProfile::Suspicions => {
+                    DiskSetup::None
+                }
                 FaultProfile::Pauses => DiskSetup::Shared,
                 FaultProfile::Replicas | FaultProfile::SingleFailure => DiskSetup::Replicated,
                 _ => *rng
@@ -308,6 +333,9 @@ fn random_vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
 
 fn random_timings(profile: FaultProfile, rng: &mut Rng) -> Timings {
     let mut fields: TimingsFields = *Timings::default();
+    if profile == FaultProfile::Hesitations {
+        return Timings::default();
+    }
     // The smallest allowed margin, which just covers the largest allowed difference between clocks.
     if profile != FaultProfile::SwitchOutages && rng.percent_chance(30) {
         fields.failover_after_ms = 5000;
@@ -335,6 +363,7 @@ fn random_delays(profile: FaultProfile, broken: Option<Break>, rng: &mut Rng) ->
         FaultProfile::SwitchOutages | FaultProfile::SingleFailure => {
             (delays.late_percent, delays.loss_percent, delays.commit) = (0, 0, (2, 30))
         }
+        FaultProfile::Hesitations => (delays.late_percent, delays.net) = (0, (1, 10)),
         FaultProfile::Calls => delays.fail_percent = 10,
         _ => {}
     }

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use plasmavmc_core::plan::plan;
+use plasmavmc_core::quorum::{RunOut, SessionReport, VoterSetId};
+use plasmavmc_core::stored::Key;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, VmView};
 use plasmavmc_core::voters::{self, StoreMember};
@@ -51,7 +53,7 @@ struct Leader {
     ages: HeartbeatAges,
     now_ms: u64,
     busy: Duration,
-    /// When the last heartbeat of each host arrived.
+    /// When each host was last heard.
     heard_ms: BTreeMap<HostId, u64>,
     dead: BTreeSet<HostId>,
     launches: VecDeque<(u64, VmId)>,
@@ -65,17 +67,26 @@ impl Leader {
         change.apply_to(&mut self.view, revision)
     }
 
-    fn apply_heartbeats(&mut self) {
-        let interval_ms = self.view.timings().heartbeat_ms;
-        for (host, mut heard_ms) in self.heard_ms.clone() {
-            while heard_ms + interval_ms <= self.now_ms && !self.dead.contains(&host) {
-                heard_ms += interval_ms;
-                if let Some(last) = self.view.hosts[&host].heartbeat.clone() {
-                    self.commit(&Transaction::new().heartbeat(host, last.value));
-                }
+    /// What the voters would say, if they answered at once.
+    fn hear_hosts(&mut self) {
+        let timings = self.view.timings();
+        for (host, heard_ms) in &mut self.heard_ms {
+            while *heard_ms + timings.heartbeat_ms <= self.now_ms && !self.dead.contains(host) {
+                *heard_ms += timings.heartbeat_ms;
             }
-            self.heard_ms.insert(host, heard_ms);
-            self.ages.age_ms.insert(host, self.now_ms - heard_ms);
+            let silent_ms = self.now_ms - *heard_ms;
+            let run_out = self.view.hosts[host].closing.as_ref().map(|closing| RunOut {
+                closing: closing.revision,
+                failover_ms: timings.failover_after_ms,
+            });
+            let report = SessionReport {
+                session: self.view.revision_of(&Key::Session(*host)),
+                silent_ms: Some(silent_ms),
+                heard_ms: Some(silent_ms),
+                run_out: run_out.map(|run_out| (VoterSetId::default(), run_out)),
+            };
+            self.ages.age_ms.insert(*host, silent_ms);
+            self.ages.voters.sessions.insert(*host, report);
         }
     }
 
@@ -93,7 +104,7 @@ impl Leader {
 
     fn step(&mut self) -> Result<(), ValidationError> {
         let (began, delays) = (Instant::now(), Delays::fixed());
-        self.apply_heartbeats();
+        self.hear_hosts();
         while let Some((_, vm)) = self.launches.pop_front_if(|(at_ms, _)| *at_ms <= self.now_ms) {
             mark_vm_running(&mut self.view, vm)?;
         }

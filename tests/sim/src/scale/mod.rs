@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use plasmavmc_core::plan::plan;
-use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverConnectivity, Stored};
+use plasmavmc_core::quorum::VoterReports;
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_types::{
-    Address, AttemptId, BootId, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostId, HostInfo,
-    HostName, HostRecord, Incarnation, InstanceNonce, ObservedState, Placement, QemuProcess, Session, SessionState,
-    Usage, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    Address, AttemptId, BootId, Epoch, Heartbeat, HeartbeatFields, HostCapacity, HostId, HostInfo, HostName,
+    HostRecord, Incarnation, InstanceNonce, ObservedState, Placement, QemuProcess, Session, SessionState, Usage,
+    ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -114,11 +115,10 @@ fn build_cluster(hosts: u32, vms: u32, failed: u32) -> Result<(ClusterView, Hear
     let mut view = ClusterView::default();
     let mut heartbeat_ages = HeartbeatAges {
         leading_for_ms: Some(60_000),
-        contact: ObserverConnectivity {
-            quorum_age_ms: Some(100),
-            gapless_for_ms: 60_000,
-            listening_for_ms: 600_000,
-            ..ObserverConnectivity::default()
+        listening_for_ms: 600_000,
+        voters: VoterReports {
+            gapless_for_ms: Some(60_000),
+            ..VoterReports::default()
         },
         ..HeartbeatAges::default()
     };
@@ -166,7 +166,7 @@ fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), 
         epoch: Epoch::FIRST,
         instance,
         boot_id,
-        sequence: HeartbeatSequence(1),
+        at_ms: NOW_MS,
         lease_ms: 4000,
         failover_ms: 6000,
         capacity: HostCapacity {

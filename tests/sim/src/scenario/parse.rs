@@ -251,8 +251,6 @@ impl ScenarioParser {
 
     fn parse_event(&self, words: &[&str]) -> ParseResult<ExternalEvent> {
         let host = |name: &&str| self.host_index(name);
-        let vm = |name: &&str| self.vm_number(name);
-        let force = words.last() == Some(&"force");
         Ok(match words {
             ["cut", name] => ExternalEvent::Isolate(host(name)?),
             ["join", name] => ExternalEvent::Reconnect(host(name)?),
@@ -277,6 +275,8 @@ impl ScenarioParser {
             ["lag", name, by] => ExternalEvent::Lag(host(name)?, parse_time_ms(by)?),
             ["read-only", name] => ExternalEvent::ReadOnly(host(name)?, true),
             ["writable", name] => ExternalEvent::ReadOnly(host(name)?, false),
+            ["stall-disk", name] => ExternalEvent::StallDisk(host(name)?, true),
+            ["free-disk", name] => ExternalEvent::StallDisk(host(name)?, false),
             ["lead", name] => ExternalEvent::ForceLeader(host(name)?),
             ["reseed", name] => ExternalEvent::Reseed(host(name)?),
             ["copy-disk", name] => ExternalEvent::CopyDisk(host(name)?),
@@ -289,6 +289,19 @@ impl ScenarioParser {
             ["active", name] => ExternalEvent::Mode(host(name)?, HostMode::Active),
             ["depart", name] => ExternalEvent::Depart(host(name)?, DeparturePolicy::Move),
             ["depart", name, "stay"] => ExternalEvent::Depart(host(name)?, DeparturePolicy::Stay),
+            [word @ ("fill" | "empty"), name] => ExternalEvent::PoolsFull(host(name)?, *word == "fill"),
+            ["timings", changed @ ..] => ExternalEvent::Timings(self.timings(changed)?),
+            [word, on] if let Some(fault) = StorageFault::from_name(word) => ExternalEvent::Storage(host(on)?, fault),
+            ["heal"] => ExternalEvent::Heal,
+            _ => self.parse_vm_event(words)?,
+        })
+    }
+
+    fn parse_vm_event(&self, words: &[&str]) -> ParseResult<ExternalEvent> {
+        let host = |name: &&str| self.host_index(name);
+        let vm = |name: &&str| self.vm_number(name);
+        let force = words.last() == Some(&"force");
+        Ok(match words {
             ["create", name] => ExternalEvent::Create(vm(name)?),
             ["start", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Start),
             ["stop", name, ..] => ExternalEvent::Operation(vm(name)?, OperationKind::Stop { force }),
@@ -309,13 +322,9 @@ impl ScenarioParser {
             ["hear-monitor", name] => ExternalEvent::MonitorSilent(vm(name)?, false),
             ["migrate", name, to] => ExternalEvent::Migrate(vm(name)?, host(to)?),
             ["cancel", name] => ExternalEvent::Cancel(vm(name)?),
-            [word @ ("fill" | "empty"), name] => ExternalEvent::PoolsFull(host(name)?, *word == "fill"),
             [is @ ("broken" | "mended"), name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, *is == "broken"),
-            ["timings", changed @ ..] => ExternalEvent::Timings(self.timings(changed)?),
             ["recover", name, from] => ExternalEvent::Recover(vm(name)?, host(from)?),
-            [word, on] if let Some(fault) = StorageFault::from_name(word) => ExternalEvent::Storage(host(on)?, fault),
             [word, name] if let Some(asked) = DiskRequest::from_name(word) => ExternalEvent::Disks(vm(name)?, asked),
-            ["heal"] => ExternalEvent::Heal,
             other => return Err(format!("{} is no command", other.join(" "))),
         })
     }

@@ -6,7 +6,8 @@
 //!   at every commit    I5: no reassignment of a claimed VM without a fence or its owner's report
 //!                      I6: one writer for each key, everything written is compared
 //!                      epochs, incarnations and heartbeats only increase; an owner's report that nothing runs is true
-//!   at every fence     a host whose last heartbeat is older than every live process got the time for a boot
+//!   at every fence     the host has no lease, and gets none later; if no live process can have heard it, it got the
+//!                      time for a boot
 //!   at every kill      there is proof
 //!   at every thaw      at this moment the VM still belongs to this host in the store
 //!   at the end         every VM is as it was asked to be, or lacks its data or a host and is listed as needing a person
@@ -30,6 +31,7 @@ use plasmavmc_types::{
 use crate::world::replicas::WriteLedger;
 
 mod cold_start;
+mod leases;
 mod listed;
 mod stranded;
 
@@ -63,8 +65,12 @@ pub struct InvariantChecker {
     pub migrated_from: BTreeMap<AttemptId, AttemptId>,
     /// Operations that had enough time left after all repairs.
     pub must_finish: Vec<OperationId>,
+    /// When each host has last opened a session, or has sent a renewal that a voter got.
+    pub heard_ms: BTreeMap<HostId, u64>,
     /// When the last heartbeat of each host was committed.
-    pub heartbeats: BTreeMap<HostId, u64>,
+    pub written_ms: BTreeMap<HostId, u64>,
+    /// Hosts that leaders were made to take for silent at some time.
+    pub suspected: BTreeSet<HostId>,
     /// The start and end times of servers that have ended.
     pub server_lifetimes: Vec<(u64, u64)>,
     /// The transaction being committed is from an earlier term, so another process may have decided it.
@@ -133,22 +139,28 @@ impl World {
 
     /// Checks a transaction whose compares hold, at the moment of its commit.
     pub fn check_commit(&mut self, before: &Arc<ClusterView>, txn: &SimTxn, _revision: u64) {
-        if let Some(host) = txn.heartbeat_host() {
-            self.checker.heartbeats.insert(host, self.now_ms);
-        }
-        if let Some((host, heartbeat)) = &txn.change.heartbeat {
-            let stored = before.hosts.get(host).and_then(|host| host.session.as_ref());
-            if !stored.is_some_and(|stored| heartbeat.is_in_open_session(&stored.value)) {
-                self.report_violation("one writer", "a heartbeat counted outside its session".to_owned());
-            }
-        }
         for key in &txn.change.deletes {
             if let Key::Replicas(vm) = key {
                 self.note_end_of_replication(before, *vm);
             }
         }
         for put in &txn.change.puts {
+            if let Entry::Session(host, _) = put {
+                self.check_session_end(before, *host);
+            }
             match put {
+                Entry::Heartbeat(host, heartbeat) => {
+                    self.checker.written_ms.insert(*host, self.now_ms);
+                    let stored = self
+                        .store
+                        .latest_view()
+                        .hosts
+                        .get(host)
+                        .and_then(|it| it.session.as_ref());
+                    if !stored.is_some_and(|stored| heartbeat.is_in_open_session(&stored.value)) {
+                        self.report_violation("one writer", "a heartbeat counted outside its session".to_owned());
+                    }
+                }
                 Entry::Snapshots(vm, points) => self.check_restore_points(before, *vm, points),
                 // Only its consequences are checked: the source writes both for the destination.
                 Entry::Placement(..) | Entry::Status(..) if txn.label == MIGRATION_COMMIT_LABEL => {}
@@ -177,6 +189,7 @@ impl World {
     }
 
     fn check_session_open(&mut self, before: &ClusterView, by: TxnAuthor, host: HostId, session: &Session) {
+        self.checker.heard_ms.insert(host, self.now_ms);
         let stored = before.hosts.get(&host).and_then(|host| host.session.as_ref());
         if stored.is_some_and(|stored| stored.value.epoch >= session.epoch) {
             self.report_violation(

@@ -1,12 +1,9 @@
 //! The controller: runs on every member that believes to lead, after a read that a majority confirmed.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use plasmavmc_core::plan::{ControlAction, ControlActionKind, plan};
+use plasmavmc_core::quorum::RunOut;
 use plasmavmc_core::stored::{Entry, Key};
-use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverConnectivity};
-use plasmavmc_types::Heartbeat;
+use plasmavmc_core::view::HeartbeatAges;
 
 use super::{SimEvent, World};
 use crate::breaks::Break;
@@ -45,7 +42,7 @@ impl World {
     }
 
     pub(super) fn begin_control_round(&mut self, site: usize, run: u64, term: u64) {
-        let (now_ms, skips_read) = (self.now_ms, self.has_break(Break::FenceWithoutQuorum));
+        let now_ms = self.now_ms;
         let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
@@ -57,21 +54,9 @@ impl World {
         server.in_round = true;
         server.control_due = false;
         server.pending_replies = usize::MAX;
-        let (round, applied) = (server.round, server.applied);
+        let round = server.round;
         self.schedule_in(ROUND_TIMEOUT_MS, SimEvent::EndRound { site, run, round });
-        if skips_read {
-            self.schedule_in(
-                1,
-                SimEvent::Plan {
-                    site,
-                    run,
-                    round,
-                    index: applied,
-                },
-            );
-        } else {
-            self.send_linearizable_read(site, run, ReadPurpose::Control { round });
-        }
+        self.send_linearizable_read(site, run, ReadPurpose::Control { round });
     }
 
     pub(super) fn plan_when_applied(&mut self, site: usize, run: u64, round: u64, index: usize) {
@@ -93,10 +78,7 @@ impl World {
             );
         }
         let applied = server.applied;
-        let (mut view, heartbeat_ages) = (self.store.commit_at(applied).view.clone(), self.heartbeat_ages(site));
-        if self.has_break(Break::TodaysTimingsJudge) {
-            apply_current_timings(Arc::make_mut(&mut view));
-        }
+        let (mut view, heartbeat_ages) = (self.store.commit_at(applied).view.clone(), self.controller_ages(site));
         self.falsify_controller_view(&mut view);
         let mut actions = plan(&view, &heartbeat_ages, self.wall_ms(site));
         actions.retain(|action| !self.is_plan_suppressed(&view, action));
@@ -112,53 +94,59 @@ impl World {
         }
     }
 
-    /// The heartbeats that the leader has received, by its own clock.
+    /// What a server knows about the contact of the hosts, by its own clock.
     pub fn heartbeat_ages(&self, site: usize) -> HeartbeatAges {
         let local = self.local_ms(site);
-        let Some(server) = &self.sites[site].server else {
+        let here = &self.sites[site];
+        let Some(server) = &here.server else {
             return HeartbeatAges::default();
         };
         let ago = |since: u64| local.saturating_sub(since);
-        let age_ms: BTreeMap<_, _> = server
-            .last_heartbeat_ms
-            .iter()
-            .map(|(host, at)| (*host, ago(*at)))
-            .collect();
-        let mut contact = ObserverConnectivity {
-            quorum_age_ms: server.quorum_ms.map(ago),
-            gapless_for_ms: if ago(server.last_applied_ms)
-                > plasmavmc_core::failover::liveness::max_commit_gap_ms(&self.timings(site))
-            {
-                0
-            } else {
-                ago(server.applying_since_ms)
-            },
-            listening_for_ms: server.listening_since.map_or(0, |(_, at)| ago(at)),
-            listening_since_revision: server.uptimes.min_revision(
-                server.listening_since.map(|(revision, _)| revision),
-                &self.setup.timings,
-                local,
-            ),
-        };
-        if self.has_break(Break::FenceWithoutQuorum) {
-            contact.quorum_age_ms = Some(0);
-        }
-        if self.has_break(Break::FenceAfterGap) || self.has_break(Break::NoGapRule) {
-            contact.gapless_for_ms = u64::MAX / 2;
-        }
+        let written = server.last_heartbeat_ms.iter().map(|(host, at)| (*host, ago(*at)));
+        let listening_ms = ago(here.clock.local_ms_at(server.began_ms));
         HeartbeatAges {
-            age_ms,
             leading_for_ms: server.leadership.map(|(_, since)| ago(since)),
-            contact,
+            ..HeartbeatAges::new(written.collect(), server.leases.reports(local), listening_ms)
         }
+    }
+
+    /// The same as a controller gets it: with suspicions, and with what breaks make of it.
+    pub(super) fn controller_ages(&self, site: usize) -> HeartbeatAges {
+        const FOR_EVER_MS: u64 = u64::MAX / 2;
+        let mut ages = self.heartbeat_ages(site);
+        let view = &self.store.commit_at(self.sites[site].applied).view;
+        if self.has_break(Break::FenceAfterGap) {
+            ages.voters.gapless_for_ms = Some(FOR_EVER_MS);
+        }
+        for (host, report) in &mut ages.voters.sessions {
+            if self.sites[self.site_index(*host)].is_suspected {
+                report.silent_ms = Some(FOR_EVER_MS);
+                ages.voters.last_gap_ms = 0;
+            }
+            let known = view.hosts.get(host);
+            let (Some(closing), Some(terms)) = (
+                known.and_then(|it| it.closing.as_ref()),
+                known.and_then(|it| it.stored_terms()),
+            ) else {
+                continue;
+            };
+            if self.has_break(Break::FenceWithoutAnswers) {
+                let run_out = RunOut {
+                    closing: closing.revision,
+                    failover_ms: terms.failover_ms,
+                };
+                report.run_out = Some((self.sites[site].logged_voters.id, run_out));
+            }
+        }
+        ages
     }
 
     fn propose_control_action(&mut self, site: usize, run: u64, round: u64, action: ControlAction) {
         let mut change = action.change;
         self.check_transaction(&change);
         match action.kind {
-            ControlActionKind::Fence if self.has_break(Break::FenceWithoutHeartbeatGuard) => {
-                change.expects.retain(|part, _| !matches!(part, Key::Heartbeat(_)));
+            ControlActionKind::Fence if self.has_break(Break::FenceWithoutClosing) => {
+                change.expects.retain(|key, _| !matches!(key, Key::Closing(_)));
             }
             ControlActionKind::Failover if self.has_break(Break::IncarnationNotRaised) => {
                 for put in &mut change.puts {
@@ -209,18 +197,6 @@ impl World {
             self.schedule_controller(site);
         } else {
             self.schedule_controller_in(site, CONTROL_INTERVAL_MS);
-        }
-    }
-}
-
-/// Changes the heartbeats as if all had been sent with the current timings.
-fn apply_current_timings(view: &mut ClusterView) {
-    let (lease_ms, failover_ms) = (view.timings().freeze_after_ms, view.timings().failover_after_ms);
-    for heartbeat in view.hosts.values_mut().filter_map(|host| host.heartbeat.as_mut()) {
-        let mut fields = (*heartbeat.value).clone();
-        (fields.lease_ms, fields.failover_ms) = (lease_ms, failover_ms);
-        if let Ok(updated) = Heartbeat::new(fields) {
-            heartbeat.value = updated;
         }
     }
 }

@@ -3,7 +3,7 @@
 use plasmavmc_types::{AttemptId, Epoch, VmId};
 
 use super::fences::{Answer, FenceEvent};
-use super::uptimes::UptimeQuery;
+use super::leases::LeaseEvent;
 use crate::store::TxnOutcome;
 use crate::world::external::ExternalEvent;
 
@@ -133,25 +133,18 @@ pub enum SimEvent {
         run: u64,
         round: u64,
     },
-    StartupRead {
+    /// The linearizable read of the session waits until the server has applied this index.
+    SessionRead {
         site: usize,
         run: u64,
-    },
-    StartupReadResult {
-        site: usize,
-        run: u64,
+        number: u64,
         index: usize,
-        revision: u64,
     },
-    PollUptimes {
+    Lease {
         site: usize,
-        run: u64,
-        term: u64,
-    },
-    UptimeRequest(UptimeQuery),
-    UptimeResponse {
-        query: UptimeQuery,
-        revision: u64,
+        /// `None`: for whichever server runs then.
+        run: Option<u64>,
+        event: LeaseEvent,
     },
     StartGuard {
         site: usize,
@@ -206,14 +199,8 @@ impl SimEvent {
             | SimEvent::Control { site, .. }
             | SimEvent::Plan { site, .. }
             | SimEvent::EndRound { site, .. }
-            | SimEvent::StartupRead { site, .. }
-            | SimEvent::StartupReadResult { site, .. }
-            | SimEvent::PollUptimes { site, .. }
-            | SimEvent::UptimeRequest(UptimeQuery { to: site, .. })
-            | SimEvent::UptimeResponse {
-                query: UptimeQuery { from: site, .. },
-                ..
-            }
+            | SimEvent::SessionRead { site, .. }
+            | SimEvent::Lease { site, .. }
             | SimEvent::StartGuard { site }
             | SimEvent::StartServer { site }
             | SimEvent::GuardTick { site, .. }

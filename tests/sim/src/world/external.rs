@@ -5,6 +5,7 @@ mod describe;
 use plasmavmc_core::migration;
 use plasmavmc_core::operations::action::VmAction;
 use plasmavmc_core::operations::cancel::cancel;
+use plasmavmc_core::quorum::MemberId;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
@@ -53,6 +54,12 @@ pub enum ExternalEvent {
     SlowStore(usize, u64),
     Lag(usize, u64),
     ReadOnly(usize, bool),
+    /// The disk of its store stands still, or goes on.
+    StallDisk(usize, bool),
+    /// Leaders take it for silent, whatever the voters say, or no longer.
+    Suspect(usize, bool),
+    /// Leaders change the voters to these.
+    Voters(Vec<MemberId>),
     /// Forces a change of leader: to this member, if possible.
     ForceLeader(usize),
     /// The server dies, and returns with an empty store.
@@ -60,6 +67,8 @@ pub enum ExternalEvent {
     /// Copies the disk of the store; a later event rolls it back to that copy while the server is briefly down.
     CopyDisk(usize),
     RollBackDisk(usize),
+    /// The server restarts with the state of that copy. Its log is whole, but it does not know what of it is committed.
+    Replay(usize),
     Create(u64),
     Operation(u64, OperationKind),
     /// Migrates a VM to this host.
@@ -134,6 +143,12 @@ impl World {
             ExternalEvent::SlowStore(site, ms) => self.sites[site].commit_delay_ms = ms,
             ExternalEvent::Lag(site, ms) => self.sites[site].lag_ms = ms,
             ExternalEvent::ReadOnly(site, active) => self.sites[site].read_only = active,
+            ExternalEvent::StallDisk(site, active) => self.sites[site].is_disk_stalled = active,
+            ExternalEvent::Suspect(site, active) => {
+                self.sites[site].is_suspected = active;
+                self.checker.suspected.insert(self.sites[site].host);
+            }
+            ExternalEvent::Voters(voters) => self.store.wanted_voters = voters.into_iter().collect(),
             ExternalEvent::ForceLeader(site) => self.force_leader(site),
             ExternalEvent::Reseed(site) => {
                 self.stop_server(site, "is killed, and its store is lost");
@@ -142,6 +157,7 @@ impl World {
             }
             ExternalEvent::CopyDisk(site) => self.sites[site].backup_index = Some(self.sites[site].synced),
             ExternalEvent::RollBackDisk(site) => self.roll_back_disk(site),
+            ExternalEvent::Replay(site) => self.restart_with_older_state(site),
             ExternalEvent::Storage(site, fault) => self.inject_storage_fault(site, fault),
             ExternalEvent::Heal => self.heal_all_faults(),
             ExternalEvent::GuestDies(vm) => self.crash_guest(ids::vm(vm)),
@@ -187,10 +203,13 @@ impl World {
         self.checker.must_finish = in_time.map(|operation| operation.value.id).collect();
         self.cut_links.clear();
         self.failing_launches.clear();
+        self.store.wanted_voters = super::voters::first_voters(&self.setup);
         for site in 0..self.sites.len() {
             let here = &mut self.sites[site];
             (here.commit_delay_ms, here.lag_ms, here.read_only) = (0, 0, false);
             here.is_full = false;
+            here.is_disk_stalled = false;
+            here.is_suspected = false;
             for qemu in here.qemus.values_mut() {
                 (qemu.agent_is_silent, qemu.monitor_is_silent) = (false, false);
             }

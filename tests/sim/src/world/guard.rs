@@ -29,7 +29,8 @@ impl World {
         if let Some(lease) = lease {
             self.extend_lease(site, lease.epoch, lease.until_ms);
         }
-        self.on_guard_started(site);
+        self.wake_session(site);
+        self.step_leases(site);
     }
 
     /// Runs the guard, which sleeps no longer than the deadman rule allows.
@@ -170,7 +171,7 @@ impl World {
         self.schedule_reconcile(site, 2);
     }
 
-    /// A heartbeat counted: this only moves the deadline.
+    /// The lease was renewed: this only moves the deadline.
     pub fn extend_lease(&mut self, site: usize, epoch: Epoch, until_ms: u64) {
         let is_held = self.sites[site].guard_blocked_until_ms > self.now_ms;
         let Some(guard) = self.sites[site].guard.as_mut().filter(|_| !is_held) else {

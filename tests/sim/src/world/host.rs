@@ -9,14 +9,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::failover::uptimes::Uptimes;
+use plasmavmc_core::leases::{LeaseStatus, Leases};
+use plasmavmc_core::quorum::VoterSet;
 use plasmavmc_core::reconcile::{
     CommandOutcome, LaunchFailure, LeaseActivity, LocalVmState, MachineActivity, MachinePhase, MemoryTransferState,
 };
-use plasmavmc_core::session::{HostRights, HostSession, SessionStep};
+use plasmavmc_core::session::{HostRights, HostSession};
 use plasmavmc_guard::deadman::Deadman;
 use plasmavmc_types::{
-    AttemptId, BootId, Epoch, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, QemuExit, VmId, Volume,
+    AttemptId, BootId, Epoch, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, QemuExit, Usage, VmId,
+    Volume,
 };
 
 use crate::world::fences::{CephOperation, CephStage, Revoker};
@@ -138,13 +140,16 @@ pub struct SimGuard {
 pub struct SessionDriver {
     /// The real code.
     pub session: HostSession,
-    /// Its last instruction, and the number of the event that ends it.
-    pub step: SessionStep,
+    /// Whether its last instruction was to wait, and the number of the event that ends that instruction.
+    pub is_waiting: bool,
     pub awaited_event: u64,
+    /// That of its last heartbeat.
+    pub sent_usage: Option<Usage>,
+    pub lease_status: LeaseStatus,
     /// The rights that the server uses: those of the session, unless a break changes them.
     pub rights: HostRights,
-    /// The applied index at the last heartbeat that counted, and at the last one of the previous session.
-    pub heartbeat_index: usize,
+    /// The applied index at the last renewal, and at the last one of the previous session.
+    pub renewal_index: usize,
     pub previous_session_index: usize,
 }
 
@@ -268,19 +273,17 @@ pub struct SimServer {
     pub run: u64,
     /// In real time.
     pub began_ms: u64,
-    /// The revision since which it has received every commit, and when it learned that, by its own clock.
-    pub listening_since: Option<(u64, u64)>,
-    /// What other members report about the same, while this one leads.
-    pub uptimes: Uptimes,
+    /// The real code, and when it is due next, in real time.
+    pub leases: Leases,
+    pub lease_timer_ms: Option<u64>,
+    /// The changes of the membership after which a linearizable read was answered.
+    pub has_read_for: Option<u64>,
     /// The view is up to date, and running VMs are adopted.
     pub ready: bool,
     /// The index of the last applied commit, and of the last one sent to it.
     pub applied: usize,
     pub apply_until: usize,
     pub last_heartbeat_ms: BTreeMap<HostId, u64>,
-    pub last_applied_ms: u64,
-    pub applying_since_ms: u64,
-    pub quorum_ms: Option<u64>,
     /// The term in which it believes to be the leader, and since when.
     pub leadership: Option<(u64, u64)>,
     pub contact: SessionDriver,
@@ -347,11 +350,21 @@ pub struct SimHost {
     /// It applies commits later by this time.
     pub lag_ms: u64,
     pub read_only: bool,
+    /// The disk of its store stands still: it logs and applies nothing, and does not vote.
+    pub is_disk_stalled: bool,
+    /// The last set of voters in its log.
+    pub logged_voters: VoterSet,
+    /// Leaders take it for silent, whatever the voters say.
+    pub is_suspected: bool,
 }
 
 impl SimHost {
     pub fn is_up(&self) -> bool {
         self.powered && !self.paused && self.server.is_some()
+    }
+
+    pub fn can_log(&self) -> bool {
+        self.is_up() && !self.is_disk_stalled
     }
 
     pub fn server_for_run(&mut self, run: u64) -> Option<&mut SimServer> {

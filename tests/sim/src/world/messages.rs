@@ -115,7 +115,7 @@ impl World {
         match proposal.reply {
             ReplyTo::Nobody => {}
             ReplyTo::Keeper { vm, number } => self.on_keeper_commit(site, vm, number, outcome),
-            ReplyTo::Heartbeat { run, sent } => self.on_heartbeat_result(site, run, sent, outcome),
+            ReplyTo::Session { run, number } => self.on_session_result(site, run, number, outcome),
             ReplyTo::Write { run, vm, number } => self.on_write_result(site, run, (vm, number), outcome),
             ReplyTo::StopGate { run, vm, number } => self.on_stop_check_result(site, run, (vm, number), outcome),
             ReplyTo::Fence { run, number } => self.on_fence_answer(site, run, number, Answer::Commit(outcome)),
@@ -206,13 +206,7 @@ impl World {
             ReadPurpose::Session { number } => self.on_session_read(site, run, number, index),
             ReadPurpose::Thaw { vm, number } => self.on_thaw_read(site, run, (vm, number), index),
             ReadPurpose::Fence { number } => self.on_fence_answer(site, run, number, Answer::Read { index }),
-            ReadPurpose::Control { round } => {
-                let issued = self.sites[site].clock.local_ms_at(read.issued_ms);
-                if let Some(server) = self.sites[site].server_for_run(run) {
-                    server.quorum_ms = Some(issued);
-                }
-                self.plan_when_applied(site, run, round, index);
-            }
+            ReadPurpose::Control { round } => self.plan_when_applied(site, run, round, index),
         }
     }
 }

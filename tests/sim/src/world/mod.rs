@@ -10,11 +10,12 @@ pub mod external;
 pub mod fences;
 mod guard;
 pub mod host;
+mod leases;
 mod messages;
 mod raft;
 pub mod replicas;
 mod rollback;
-mod uptimes;
+pub mod voters;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -180,7 +181,7 @@ impl World {
             now_ms: 0,
             rng,
             side_rng: Rng::new(setup.seed ^ 0xe1de),
-            store: SimStore::new(view),
+            store: SimStore::new(view, voters::first_voters(&setup)),
             sites: Vec::new(),
             cut_links: BTreeSet::new(),
             pool: SharedPool::default(),
@@ -246,6 +247,9 @@ impl World {
             commit_delay_ms: 0,
             lag_ms: 0,
             read_only: false,
+            is_disk_stalled: false,
+            logged_voters: (*self.store.latest().voters).clone(),
+            is_suspected: false,
         };
         site.election_timeout_ms = self.rng.in_range(self.setup.delays.election);
         self.sites.push(site);
@@ -392,16 +396,13 @@ impl World {
                 index,
             } => self.plan_when_applied(site, run, round, index),
             SimEvent::EndRound { site, run, round } => self.finish_control_round(site, run, round),
-            SimEvent::StartupRead { site, run } => self.send_startup_read(site, run),
-            SimEvent::StartupReadResult {
+            SimEvent::SessionRead {
                 site,
                 run,
+                number,
                 index,
-                revision,
-            } => self.on_startup_read(site, run, index, revision),
-            SimEvent::PollUptimes { site, run, term } => self.poll_uptimes(site, run, term),
-            SimEvent::UptimeRequest(query) => self.on_uptime_request(query),
-            SimEvent::UptimeResponse { query, revision } => self.on_uptime_response(query, revision),
+            } => self.on_session_read(site, run, number, index),
+            SimEvent::Lease { site, run, event } => self.on_lease_event(site, run, event),
             SimEvent::StartGuard { site } => self.start_guard(site),
             SimEvent::GuardTick { site, run } => self.guard_tick(site, run),
             SimEvent::GuardKills { site, vm, attempt } => self.on_guard_kill(site, vm, attempt),

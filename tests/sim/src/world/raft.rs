@@ -5,7 +5,6 @@
 //! proposals that the old one had accepted; their senders do not learn which.
 
 use super::{SimEvent, World};
-use crate::breaks::Break;
 use crate::store::{ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 
 const TICK_MS: u64 = 100;
@@ -24,10 +23,11 @@ impl World {
     }
 
     pub fn has_quorum(&self, member: usize) -> bool {
-        let is_with =
-            |site: &&crate::world::host::SimHost| site.voter && site.is_up() && self.are_connected(member, site.index);
+        let is_with = |site: &&crate::world::host::SimHost| {
+            site.voter && site.can_log() && self.are_connected(member, site.index)
+        };
         let with = self.sites.iter().filter(is_with).count();
-        self.sites[member].is_up() && with * 2 > self.voter_count()
+        self.sites[member].can_log() && with * 2 > self.voter_count()
     }
 
     /// Whether a majority would vote for it. Members that hear a leader refuse.
@@ -35,7 +35,7 @@ impl World {
         let shortest = self.setup.delays.election.0;
         let votes = |site: &&crate::world::host::SimHost| {
             let hears = self.now_ms < site.leader_contact_ms + shortest;
-            site.voter && site.is_up() && self.are_connected(member, site.index) && !hears
+            site.voter && site.can_log() && self.are_connected(member, site.index) && !hears
         };
         self.sites.iter().filter(votes).count() * 2 > self.voter_count()
     }
@@ -44,7 +44,8 @@ impl World {
         self.schedule_in(TICK_MS, SimEvent::RaftTick);
         self.depose_stale_leaders();
         self.reseed_waiting_members();
-        if let Some(leader) = self.store.leader.filter(|leader| self.sites[*leader].is_up()) {
+        if let Some(leader) = self.store.leader.filter(|leader| self.sites[*leader].can_log()) {
+            self.change_voters(leader);
             for member in 0..self.sites.len() {
                 if self.sites[member].is_up() && self.is_link_up(leader, member) && !self.sites[leader].read_only {
                     self.sites[member].leader_contact_ms = self.now_ms;
@@ -54,7 +55,7 @@ impl World {
         }
         let is_candidate = |site: &crate::world::host::SimHost| {
             site.voter
-                && site.is_up()
+                && site.can_log()
                 && !site.read_only
                 && self.now_ms >= site.leader_contact_ms + site.election_timeout_ms
                 && self.can_win_election(site.index)
@@ -89,7 +90,11 @@ impl World {
                 let site = &self.sites[other];
                 other != member && site.voter && site.is_up() && self.is_link_up(other, member)
             });
-            if hears && let Some(server) = &mut self.sites[member].server {
+            // It cannot store the new term while its disk stands still.
+            if hears
+                && self.sites[member].can_log()
+                && let Some(server) = &mut self.sites[member].server
+            {
                 server.leadership = None;
                 let name = self.sites[member].name.clone();
                 self.log_detail(|| format!("{name} leads no more (term {term})"));
@@ -114,30 +119,13 @@ impl World {
         self.log_fact(|| format!("{name} leads"));
         self.truncate_lost_commits(member);
         self.resolve_old_proposals(member, term);
-        let heartbeat_times = self.foreign_heartbeat_times(member);
+        self.resolve_proposed_voters(member);
         if let Some(server) = &mut self.sites[member].server {
-            let (site, run) = (member, server.run);
-            server.uptimes = Default::default();
             server.leadership = Some((term, local));
             server.in_round = false;
-            if let Some(heartbeat_times) = heartbeat_times {
-                server.last_heartbeat_ms = heartbeat_times;
-            }
-            self.schedule_in(1, SimEvent::PollUptimes { site, run, term });
         }
+        self.step_leases(member);
         self.schedule_controller(member);
-    }
-
-    /// With the break, a member uses the heartbeat times of another member instead of its own.
-    fn foreign_heartbeat_times(
-        &self,
-        member: usize,
-    ) -> Option<std::collections::BTreeMap<plasmavmc_types::HostId, u64>> {
-        if !self.has_break(Break::NotesEarly) {
-            return None;
-        }
-        let other = self.sites.iter().find(|site| site.index != member && site.is_up())?;
-        Some(other.server.as_ref()?.last_heartbeat_ms.clone())
     }
 
     /// Commits or loses the proposals that earlier leaders had accepted.
@@ -161,10 +149,8 @@ impl World {
     /// Commits it if its compares hold. All reachable members apply it after a delay.
     pub(super) fn commit_now(&mut self, leader: usize, txn: &SimTxn) -> TxnOutcome {
         let before = self.store.latest_view().clone();
-        if let Some(revision) = self.retried_heartbeat_revision(txn) {
-            return TxnOutcome::Done(revision);
-        }
-        if !txn.change.preconditions_hold(&before) {
+        let has_same_voters = txn.change.voters.is_none_or(|id| id == self.store.latest().voters.id);
+        if !has_same_voters || !txn.change.preconditions_hold(&before) {
             self.log_detail(|| format!("raced: {}", txn.label));
             return TxnOutcome::Raced;
         }
@@ -172,7 +158,7 @@ impl World {
         self.check_commit(&before, txn, revision);
         self.log_commit(&before, txn);
         for member in 0..self.sites.len() {
-            if self.sites[member].is_up() && self.are_connected(leader, member) {
+            if self.sites[member].can_log() && self.are_connected(leader, member) {
                 self.sites[member].synced = self.store.last_index();
                 self.send_commits(leader, member);
             }
@@ -180,21 +166,9 @@ impl World {
         TxnOutcome::Done(revision)
     }
 
-    /// If the break allows retries of heartbeats: one that is already stored counts again.
-    fn retried_heartbeat_revision(&self, txn: &SimTxn) -> Option<u64> {
-        let (host, heartbeat) = txn
-            .change
-            .heartbeat
-            .as_ref()
-            .filter(|_| self.has_break(Break::HeartbeatRetried))?;
-        let stored = self.store.latest_view().hosts.get(host)?.heartbeat.as_ref()?;
-        (stored.value.sequence == heartbeat.sequence && stored.value.epoch == heartbeat.epoch)
-            .then_some(stored.revision)
-    }
-
     /// Sends a member all commits that it has not been sent yet.
     pub(super) fn send_commits(&mut self, leader: usize, member: usize) {
-        if !self.are_connected(leader, member) {
+        if !self.are_connected(leader, member) || self.sites[member].is_disk_stalled {
             return;
         }
         let upto = self.store.last_index();
@@ -225,7 +199,6 @@ impl World {
     /// A member applies the commits that it received, and records whose heartbeats it heard.
     pub(super) fn apply_commits(&mut self, site: usize, run: u64, upto: usize) {
         let local = self.local_ms(site);
-        let gap_ms = plasmavmc_core::failover::liveness::max_commit_gap_ms(&self.timings(site));
         let store = &self.store;
         let Some(server) = self.sites[site].server_for_run(run) else {
             return;
@@ -241,14 +214,12 @@ impl World {
                 server.last_heartbeat_ms.insert(host, local);
             }
         }
-        if local.saturating_sub(server.last_applied_ms) > gap_ms {
-            server.applying_since_ms = local;
-        }
-        server.last_applied_ms = local;
         server.applied = upto;
         let leads = server.leadership.is_some();
         self.sites[site].applied = upto;
         self.sites[site].synced = upto.max(self.sites[site].synced);
+        self.log_applied_voters(site);
+        self.tell_facts(site);
         if changed {
             self.schedule_reconcile(site, 1);
             if leads {

@@ -27,6 +27,13 @@ impl World {
         (here.applied, here.awaits_seed) = (0, true);
     }
 
+    pub fn restart_with_older_state(&mut self, site: usize) {
+        self.stop_server(site, "is killed before its state was saved");
+        let here = &mut self.sites[site];
+        here.applied = here.applied.min(here.backup_index.unwrap_or(here.applied));
+        self.schedule_in(RESTART_DELAY_MS, SimEvent::StartServer { site });
+    }
+
     /// Members that were rolled back rejoin with another id as soon as a majority of the others accepts them.
     pub(super) fn reseed_waiting_members(&mut self) {
         let Some(leader) = self.store.leader.filter(|leader| self.has_quorum(*leader)) else {

@@ -30,10 +30,8 @@ fn hundreds_of_seeds_break_no_rule() {
 
 #[test]
 fn rules_of_a_second_line_are_not_missed_while_the_first_holds() {
-    for helper in [Break::NoQmpStop, Break::NoAnswerTimeout] {
-        let caught = detect_break(1, 60, helper);
-        assert!(!caught.caught, "{} alone breaks {:?}", helper.word(), caught.rule);
-    }
+    let caught = detect_break(1, 60, Break::NoQmpStop);
+    assert!(!caught.caught, "it alone breaks {:?}", caught.rule);
 }
 
 #[test]
@@ -64,13 +62,16 @@ fn a_switch_that_reboots_makes_nobody_look_dead() {
 }
 
 #[test]
-fn without_the_rule_of_gaps_live_hosts_are_fenced_in_masses() {
-    let mut false_fences = 0;
-    for seed in 1..30 {
-        let (lived, _) = simulate_seed(seed, Some(Break::FenceAfterGap), None);
-        false_fences += lived.counts.false_fences;
+fn without_the_rule_of_gaps_a_host_whose_port_is_late_is_fenced() {
+    assert_eq!(detect_break(1, 30, Break::FenceAfterGap).rule, Some("false fence"));
+}
+
+#[test]
+fn without_any_rule_of_the_leases_one_outlives_its_session() {
+    for broken in Break::ALL.iter().filter(|it| it.affects_leases()) {
+        let rule = detect_break(broken.first_seed(), 400, *broken).rule;
+        assert_eq!(rule, Some("no lease outlives its session"), "{}", broken.word());
     }
-    assert!(false_fences >= 20, "{false_fences}");
 }
 
 /// `cargo xtask sim breaks` tries all rules; some need thousands of seeds.

@@ -14,6 +14,7 @@ mod firmware;
 mod found_again;
 mod guests;
 mod health;
+mod hesitation;
 mod images;
 mod install;
 mod migration;

@@ -22,6 +22,12 @@ export interface Verdict {
   tone: Tone;
 }
 
+const STORE_IS_SLOW: Verdict = {
+  text: 'The store is slow. Changes wait, and your VMs run on.',
+  advice: 'If this lasts, check the system disks of the hosts.',
+  tone: 'warn',
+};
+
 export const describe = ({ text, remedy }: Problem) => [text, remedy].filter(Boolean).map(sentence).join(' ');
 
 /** Tells each problem once, however many VMs have it. */
@@ -59,6 +65,7 @@ function risks({ problems }: ClusterStatus): string[] {
 }
 
 export function verdict(status: ClusterStatus, all: Vm[]): Verdict {
+  if (status.isStoreSlow) return STORE_IS_SLOW;
   if (!status.hasQuorum) return withoutQuorum(status, all);
   const { hosts, explained } = splitProblems(status);
   const [obstacle, remedy] = againstFailover(status);

@@ -92,7 +92,14 @@ impl FaultGenerator<'_> {
                 let until_ms = until_ms.min(at_ms + 12_000);
                 self.push_event(at_ms, ExternalEvent::CutAll);
                 self.push_event(until_ms, ExternalEvent::RestoreAllLinks);
+                // One port comes up late, but by less than the outage has lasted.
+                let outage_ms = until_ms - at_ms;
+                let late_ms = self.rng.below(outage_ms.min(14_000 - outage_ms));
+                if late_ms > 1000 {
+                    self.add_host_isolation(site, until_ms, until_ms + late_ms - 1000);
+                }
             }
+            FaultProfile::Suspicions => self.add_suspicion(site, at_ms),
             FaultProfile::Replicas if self.rng.percent_chance(60) => self.add_replica_fault(site, at_ms, until_ms),
             FaultProfile::Pauses if self.rng.percent_chance(50) => {
                 self.push_event(at_ms, ExternalEvent::Pause(site));

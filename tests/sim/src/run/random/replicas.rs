@@ -150,8 +150,8 @@ impl FaultGenerator<'_> {
             2 => ExternalEvent::Isolate(site),
             3 => {
                 let other = (site + 1) % self.setup.hosts.len();
-                self.push_event(at_ms, ExternalEvent::CutOneWay(other, site));
-                ExternalEvent::CutOneWay(site, other)
+                // A host that is cut only from the leader keeps its lease for half a minute.
+                return self.cut_between(site, other, at_ms - 15_000, super::HEAL_AT_MS);
             }
             4 => ExternalEvent::KillServer(site),
             5 => ExternalEvent::GuestDies(self.random_vm()),

@@ -19,14 +19,14 @@ impl InvariantChecker {
 }
 
 impl World {
-    /// Checks a fence: a live process must have been running at the host's last heartbeat, or the host got time to
+    /// Checks a fence: a live process must have been running when the host was last heard, or the host got time to
     /// return.
     pub(super) fn check_boot_grace(&mut self, by: TxnAuthor, host: HostId) {
         let TxnAuthor::Controller(site) = by else { return };
-        let (Some(server), Some(last)) = (&self.sites[site].server, self.checker.heartbeats.get(&host).copied()) else {
+        let (Some(server), Some(last)) = (&self.sites[site].server, self.checker.heard_ms.get(&host).copied()) else {
             return;
         };
-        if self.checker.is_old_proposal {
+        if self.checker.is_old_proposal || self.checker.suspected.contains(&host) {
             return;
         }
         let waited_ms = self.now_ms - server.began_ms;

@@ -5,6 +5,7 @@ use plasmavmc_types::{Timings, VmId};
 use super::ExternalEvent;
 use crate::ids;
 use crate::world::World;
+use crate::world::voters::site_of;
 
 impl ExternalEvent {
     /// Whether it is a client's call, which gets an answer.
@@ -34,14 +35,16 @@ impl World {
     pub fn describe_event(&self, event: &ExternalEvent) -> String {
         let vm = |number: &u64| self.vm_name(vm_id(*number));
         let host = |site: &usize| self.sites[*site].name.clone();
+        let forced = |is_forced: bool| either(is_forced, " force", "");
         match event {
             ExternalEvent::PowerOff(site) => format!("power-off {}", host(site)),
             ExternalEvent::PowerOn(site, _) => format!("power-on {}", host(site)),
             ExternalEvent::KillServer(site) => format!("kill-server {}", host(site)),
             ExternalEvent::StartServer(site) => format!("start-server {}", host(site)),
             ExternalEvent::KillGuard(site) => format!("kill-guard {}", host(site)),
-            ExternalEvent::BreakGuard(site, true) => format!("break-guard {}", host(site)),
-            ExternalEvent::BreakGuard(site, false) => format!("mend-guard {}", host(site)),
+            ExternalEvent::BreakGuard(site, on) => {
+                format!("{} {}", either(*on, "break-guard", "mend-guard"), host(site))
+            }
             ExternalEvent::BlockGuard(site, ms) => format!("hold-guard {} {ms} ms", host(site)),
             ExternalEvent::Suspend(site) => format!("suspend {}", host(site)),
             ExternalEvent::Wake(site) => format!("wake {}", host(site)),
@@ -55,26 +58,25 @@ impl World {
             ExternalEvent::RestoreAllLinks => "mend-all".to_owned(),
             ExternalEvent::SlowStore(site, ms) => format!("slow-store {} {ms} ms", host(site)),
             ExternalEvent::Lag(site, ms) => format!("lag {} {ms} ms", host(site)),
-            ExternalEvent::ReadOnly(site, true) => format!("read-only {}", host(site)),
-            ExternalEvent::ReadOnly(site, false) => format!("writable {}", host(site)),
+            ExternalEvent::ReadOnly(site, on) => format!("{} {}", either(*on, "read-only", "writable"), host(site)),
+            ExternalEvent::StallDisk(site, on) => format!("{} {}", either(*on, "stall-disk", "free-disk"), host(site)),
+            ExternalEvent::Suspect(site, on) => format!("{} {}", either(*on, "suspect", "trust"), host(site)),
+            ExternalEvent::Voters(members) => {
+                let names: Vec<String> = members.iter().map(|member| host(&site_of(*member))).collect();
+                format!("voters {}", names.join(" "))
+            }
             ExternalEvent::ForceLeader(site) => format!("lead {}", host(site)),
             ExternalEvent::Reseed(site) => format!("reseed {}", host(site)),
             ExternalEvent::CopyDisk(site) => format!("copy-disk {}", host(site)),
+            ExternalEvent::Replay(site) => format!("replay {}", host(site)),
             ExternalEvent::RollBackDisk(site) => format!("set-back {}", host(site)),
             ExternalEvent::Create(number) => format!("create {}", vm(number)),
-            ExternalEvent::Operation(number, kind) => {
-                format!("{kind} {}{}", vm(number), if kind.is_forced() { " force" } else { "" })
-            }
-            ExternalEvent::Delete(number, force) => {
-                format!("delete {}{}", vm(number), if *force { " force" } else { "" })
-            }
+            ExternalEvent::Operation(number, kind) => format!("{kind} {}{}", vm(number), forced(kind.is_forced())),
+            ExternalEvent::Delete(number, force) => format!("delete {}{}", vm(number), forced(*force)),
             ExternalEvent::Ha(number, policy) => format!("ha {} {policy:?}", vm(number)).to_lowercase(),
             ExternalEvent::Pin(number, sites) => {
-                format!(
-                    "pin {} {}",
-                    vm(number),
-                    Vec::from_iter(sites.iter().map(host)).join(" ")
-                )
+                let names: Vec<String> = sites.iter().map(host).collect();
+                format!("pin {} {}", vm(number), names.join(" "))
             }
             ExternalEvent::Mode(site, mode) => format!("{mode:?} {}", host(site)).to_lowercase(),
             ExternalEvent::DrainLive(site) => format!("drain {} live", host(site)),
@@ -89,8 +91,7 @@ impl World {
             ExternalEvent::MonitorSilent(number, false) => format!("hear-monitor {}", vm(number)),
             ExternalEvent::Migrate(number, site) => format!("migrate {} {}", vm(number), host(site)),
             ExternalEvent::Cancel(number) => format!("cancel {}", vm(number)),
-            ExternalEvent::PoolsFull(site, true) => format!("fill {}", host(site)),
-            ExternalEvent::PoolsFull(site, false) => format!("empty {}", host(site)),
+            ExternalEvent::PoolsFull(site, on) => format!("{} {}", either(*on, "fill", "empty"), host(site)),
             ExternalEvent::LaunchFails(number, site, true) => format!("broken {} {}", vm(number), host(site)),
             ExternalEvent::LaunchFails(number, site, false) => format!("mended {} {}", vm(number), host(site)),
             ExternalEvent::RemoveDeadHost(site) => format!("take-out {}", host(site)),
@@ -101,6 +102,11 @@ impl World {
             ExternalEvent::Heal => "heal".to_owned(),
         }
     }
+}
+
+/// The word for a fault that begins, or the one for its end.
+fn either<'a>(is_on: bool, on: &'a str, off: &'a str) -> &'a str {
+    if is_on { on } else { off }
 }
 
 fn describe_timings(timings: &Timings) -> String {

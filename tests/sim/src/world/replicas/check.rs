@@ -433,7 +433,7 @@ impl World {
         let host = self.sites[site].host;
         let since_ms = self.write_ledger_mut(known.vm).surplus_since_ms.remove(&host);
         let remaining = known.set_members_except(host).filter(|(other, _)| {
-            self.sites[self.site_index(*other)].powered || self.checker.heartbeats.get(other).copied() >= since_ms
+            self.sites[self.site_index(*other)].powered || self.checker.written_ms.get(other).copied() >= since_ms
         });
         let is_moving = known.view.vms[&known.vm].is_switching_pools();
         if remaining.count() < if is_moving { 1 } else { spec.replicas as usize } {

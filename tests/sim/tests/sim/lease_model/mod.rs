@@ -1,5 +1,5 @@
 //! A model of leases that voters grant from memory, tried in every order. No lease may outlive the end of its session.
-//! It is a design: the servers still renew a lease with a commit.
+//! `plasmavmc_core::leases` keeps these rules.
 //!
 //! A host asks each voter for a lease. The leader ends its session with a *closing*, the answers of a quorum, and a
 //! fence. Meanwhile any message may be late or lost, members and the host's server restart, the timings change, the host

@@ -14,10 +14,10 @@ use super::vm_on;
 use crate::cluster::SOON;
 
 /// Writes to the store of a host do not end until this is dropped.
-struct HungStore(PathBuf);
+pub struct HungStore(PathBuf);
 
 impl HungStore {
-    fn on(cluster: &NamespaceCluster, host: usize) -> Result<Self> {
+    pub fn on(cluster: &NamespaceCluster, host: usize) -> Result<Self> {
         let hung = Self(cluster.lab()[host].volatile_from_outside().context("the host is off")?);
         ensure!(Command::new("fsfreeze").arg("-f").arg(&hung.0).status()?.success());
         Ok(hung)
@@ -30,8 +30,15 @@ impl Drop for HungStore {
     }
 }
 
+/// An idle store touches its disk only twice a minute. This write may never end.
+pub fn begin_write(cluster: &NamespaceCluster, through: usize) -> Result<()> {
+    let client = cluster.client(through)?;
+    tokio::spawn(async move { client.create_invitation(1).await });
+    Ok(())
+}
+
 /// Three members, each with its store on a file system of its own. The last one joins with these arguments.
-fn on_three_members<F: Future<Output = Result<()>>>(
+pub fn on_three_members<F: Future<Output = Result<()>>>(
     last: &[&str],
     test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send,
 ) {
@@ -76,6 +83,7 @@ fn a_leader_gives_way_and_says_why() {
         let beside = (leads + 1) % 3;
         let bystander = vm_on(&cluster, beside, "bystander").await?;
         let (hung, began) = (HungStore::on(&cluster, leads)?, Instant::now());
+        begin_write(&cluster, beside)?;
         until("another leader", SOON, async || {
             ensure!(leader(&cluster, beside).await? != leads);
             Ok(())
@@ -101,6 +109,7 @@ fn a_leader_gives_way_and_says_why() {
 fn a_witness_that_cannot_vote_is_a_problem() {
     on_three_members(&["--witness"], |cluster| async move {
         let _hung = HungStore::on(&cluster, 2)?;
+        begin_write(&cluster, 0)?;
         until_problem(
             &cluster,
             0,
@@ -123,6 +132,7 @@ mod slow {
             until_tolerance(&cluster, Verdict::Tolerant).await?;
             // The first host, whose status is read, goes on reaching the witness.
             cluster.lab().cut_one_way(1, 2)?;
+            begin_write(&cluster, 0)?;
             let beginning = "witness h3 is running, but cannot vote: its copy of the store has stopped following";
             until_problem(&cluster, 0, beginning).await?;
             until_tolerance(&cluster, Verdict::VotersOffline).await?;
@@ -138,6 +148,7 @@ mod slow {
             let victim = (leads + 1) % 3;
             let vm = vm_on(&cluster, victim, "wanderer").await?;
             let (hung, began) = (HungStore::on(&cluster, victim)?, Instant::now());
+            begin_write(&cluster, leads)?;
             let moved = until_failed_over(&cluster, leads, &vm, 4 * SOON).await?;
             let took = report_elapsed("its VM runs elsewhere", began);
             ensure!(took.as_secs() >= 30, "a short stall must restart no VM: {took:?}");

@@ -3,12 +3,13 @@
 
 pub mod departure;
 pub mod hung_storage;
-mod hung_store;
+pub mod hung_store;
 pub mod one_way;
 pub mod partition;
 mod power;
 pub mod shared_disk;
 pub mod timings;
+mod watchdog;
 pub mod witness;
 
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
 use super::SOON;
 
 /// Three hosts, watched from outside.
-fn on_three_hosts<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send) {
+pub fn on_three_hosts<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send) {
     on_hosts(3, |cluster, _| test(cluster));
 }
 
@@ -37,7 +38,7 @@ pub fn on_hosts<F: Future<Output = Result<()>>>(
     with_watched_cluster(NamespaceCluster::build(hosts), &[], test);
 }
 
-async fn vm_on(cluster: &NamespaceCluster, host: usize, name: &str) -> Result<Vm> {
+pub async fn vm_on(cluster: &NamespaceCluster, host: usize, name: &str) -> Result<Vm> {
     create_leased_on(cluster, host, ha_vm_request(name)).await
 }
 

@@ -53,12 +53,14 @@ mod slow {
     use std::path::Path;
 
     use anyhow::{Result, ensure};
-    use plasmavmc_tests::lab::cluster::NamespaceCluster;
+    use plasmavmc_tests::failover::leader;
+    use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
     use plasmavmc_tests::lab::machine::guest_dir;
     use plasmavmc_tests::snapshots::run_script;
 
     use super::*;
     use crate::cluster::SOON;
+    use crate::cluster::failover::vm_on;
 
     /// `db` and `peer` have a card in a private network, and one in an encrypted network.
     const FUNCTIONS: &str = r#"
@@ -102,7 +104,7 @@ db_reaches_peer
     /// h2 has closed all ports but those of its server.
     const CLOSED: &str = r#"
 plasmavmc network create secret --encrypted
-for ports in "TCP ports $REPLICA_PORTS of 10.1.0.11" 'UDP port 4789 of 10.77.0.11' 'UDP port 50052 of 10.77.0.11'; do
+for ports in "TCP ports $REPLICA_PORTS of 10.1.0.11" 'UDP port 4789 of 10.77.0.11' 'UDP port 50051 of 10.77.0.11'; do
     soon says "h1 cannot reach host h2 at $ports, .*firewall" findings
     says "h1 cannot reach host h2 at $ports" plasmavmc cluster status
 done
@@ -160,6 +162,43 @@ soon says 'replica on host h2 cannot sync: cannot connect to TCP port 61... of 1
             run(&cluster, WORKS).await?;
             cluster.lab()[1].power_cut()?;
             run(&cluster, FAILED_OVER).await
+        })
+    }
+
+    /// The two hosts keep their leases through the third.
+    #[test]
+    fn a_closed_port_for_leases_is_named_until_it_is_opened() -> Result<()> {
+        let cluster = NamespaceCluster::build(3)?;
+        cluster.run(async || {
+            cluster.form().await?;
+            let chain = "chain input { type filter hook input priority 0; ip saddr 10.77.0.10 udp dport 50052 drop; }";
+            load(&cluster, 1, &format!("table inet leases {{ {chain}; }}")).await?;
+            let named = "soon says 'h1 cannot reach host h2 at UDP port 50052 of 10.77.0.11, .*firewall' findings";
+            run(&cluster, named).await?;
+            load(&cluster, 1, "delete table inet leases").await?;
+            run(&cluster, "soon no_findings").await?;
+            ensure!(!cluster.log_tails(usize::MAX).contains("host session lost"));
+            Ok(())
+        })
+    }
+
+    /// Only the leader could fence it, and the voters do not answer that.
+    #[test]
+    fn a_leader_whose_port_for_leases_is_closed_gives_way_and_loses_its_vms() -> Result<()> {
+        let cluster = NamespaceCluster::build(3)?;
+        cluster.run(async || {
+            cluster.form().await?;
+            let leads = leader(&cluster, 0).await?;
+            let vm = vm_on(&cluster, leads, "db").await?;
+            let chain = "chain input { type filter hook input priority 0; udp dport 50052 drop; }";
+            load(&cluster, leads, &format!("table inet leases {{ {chain}; }}")).await?;
+            let client = cluster.client((leads + 1) % 3)?;
+            until("the VM to run elsewhere", SOON, async || {
+                let seen = client.get_vm(&vm.id).await?;
+                ensure!(seen.host != vm.host && seen.pid != 0, "{seen:?}");
+                Ok(())
+            })
+            .await
         })
     }
 
