@@ -30,6 +30,9 @@ const CALM: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 /// Many times what a failover takes with the default timings.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a disk may stand still, and the switch be silent, at no cost to a VM.
+const HARMLESS_STALL_MS: u64 = 25_000;
+const HARMLESS_SILENCE_MS: u64 = 2000;
 /// The programs that work on disks beside QEMU.
 const DISK_PROGRAMS: [&str; 3] = ["qemu-storage-daemon", "qemu-img", "plasmavmc-backup"];
 
@@ -53,6 +56,12 @@ pub enum Fault {
     /// Between two members, in one direction or both.
     LinkCut,
     SlowLink,
+    /// The switch passes nothing between the members, and the links keep their carrier.
+    SwitchSilent,
+    /// The one disk of a host, with its store and its pools.
+    DiskStalls,
+    /// Those of two members, or of all.
+    DisksStall,
     FullPool,
     /// The only monitor, or the only OSD.
     CephDaemonKilled,
@@ -78,8 +87,15 @@ impl Fault {
     pub fn all(walk: &Walk<'_>) -> impl Iterator<Item = Self> + use<> {
         let has_ceph = walk.world.ceph.is_some();
         let (without, only) = (walk.options.without_disk_faults, walk.options.only_disk_faults);
+        let (can_stall, may_hesitate) = (walk.world.has_cheap_hardware, !walk.options.without_hesitation);
+        let is_possible = move |fault: &Self| match fault {
+            Self::CephDaemonKilled => has_ceph,
+            Self::DiskStalls | Self::DisksStall => can_stall,
+            Self::SwitchSilent => may_hesitate,
+            _ => true,
+        };
         let all = Self::value_variants().iter().copied();
-        all.filter(move |fault| has_ceph || *fault != Self::CephDaemonKilled)
+        all.filter(is_possible)
             .filter(move |fault| if fault.is_of_disks() { !without } else { !only })
     }
 
@@ -107,19 +123,34 @@ impl Fault {
         self.is_of_one_copy() || self == Self::SmallPool
     }
 
+    fn is_hesitation(self) -> bool {
+        matches!(self, Self::SwitchSilent | Self::DiskStalls | Self::DisksStall)
+    }
+
     /// The walk would resume a QEMU that another fault has made its host freeze, and it cannot demand a failover of a
     /// cluster that has lost more. A small pool, or a server that strace slows down, could cost a damaged VM its good copy.
+    /// The lab cannot cut the power of a host whose disk stands still.
     fn needs_to_be_alone(self) -> bool {
         matches!(
             self,
-            Self::DeadHost | Self::Blackout | Self::QemuStopped | Self::SmallPool | Self::FailingFlushes
+            Self::DisksStall
+                | Self::DeadHost
+                | Self::Blackout
+                | Self::QemuStopped
+                | Self::SmallPool
+                | Self::FailingFlushes
         )
     }
 
     fn is_of_all_hosts(self) -> bool {
         matches!(
             self,
-            Self::Blackout | Self::CephDaemonKilled | Self::TargetFails | Self::TargetHangs
+            Self::Blackout
+                | Self::SwitchSilent
+                | Self::DisksStall
+                | Self::CephDaemonKilled
+                | Self::TargetFails
+                | Self::TargetHangs
         )
     }
 
@@ -128,7 +159,38 @@ impl Fault {
     }
 
     fn is_of_network(self) -> bool {
-        matches!(self, Self::HostCutOff | Self::LinkCut)
+        matches!(self, Self::HostCutOff | Self::LinkCut | Self::SwitchSilent)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Storm {
+    Mixed,
+    OfDisks,
+    /// Disks and links hesitate, one at a time and for no longer than the cluster has to bear. No VM may notice.
+    Harmless,
+}
+
+impl Storm {
+    fn draw(walk: &Walk<'_>, random: &mut StdRng) -> Self {
+        let options = walk.options;
+        if options.only_disk_faults {
+            Self::OfDisks
+        } else if walk.judges_harm() && random.random_ratio(1, 3) {
+            Self::Harmless
+        } else if !options.without_disk_faults && random.random_ratio(1, 3) {
+            Self::OfDisks
+        } else {
+            Self::Mixed
+        }
+    }
+
+    fn has(self, fault: Fault) -> bool {
+        match self {
+            Self::Mixed => !fault.is_of_disks(),
+            Self::OfDisks => fault.is_of_disks(),
+            Self::Harmless => fault.is_hesitation(),
+        }
     }
 }
 
@@ -161,17 +223,26 @@ pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
             pause(POLL_INTERVAL);
         }
     };
+    // The lost leases that are explained or reported. `None`: the last storm explains all until its end is over.
+    let mut known = Some(walk.world.lost_leases());
     loop {
         wait_until(&|| weather.have_all_recovered());
-        let recovered = Instant::now();
+        let (recovered, before) = (Instant::now(), known.unwrap_or_else(|| walk.world.lost_leases()));
         wait_until(&|| recovered.elapsed() > CALM);
+        let lost = walk.world.lost_leases();
+        if let Some(first) = lost.difference(&before).next().filter(|_| walk.judges_harm()) {
+            walk.report(Category::Needless, "", &format!("a lease was lost: {first}"));
+        }
         if weather.is_over() {
             return;
         }
-        weather.begin_storm();
+        let storm = Storm::draw(walk, &mut random);
+        known = (storm == Storm::Harmless).then_some(lost);
+        walk.record.note("", "", &format!("a storm begins: {storm:?}"));
+        weather.begin_storm(storm != Storm::Harmless);
         director.had_blackout.store(false, Ordering::Relaxed);
         *director.rebooted.lock() = None;
-        director.storm(&mut random);
+        director.storm(storm, &mut random);
         if let Err(error) = (0..MEMBERS).try_for_each(|host| director.server(host).map(drop)) {
             walk.give_up(&format!("{error:#}"));
         }
@@ -186,12 +257,13 @@ pub fn direct(walk: &Walk<'_>, mut random: StdRng) {
 }
 
 impl Director<'_> {
-    fn storm(&self, random: &mut StdRng) {
+    fn storm(&self, storm: Storm, random: &mut StdRng) {
         let (begun, mut idle_since) = (Instant::now(), Instant::now());
         let (mut gap, mut at_once) = (Duration::ZERO, 1);
-        let options = self.walk.options;
-        let is_of_disks = options.only_disk_faults || (!options.without_disk_faults && random.random_ratio(1, 3));
-        let mut opening = if is_of_disks { None } else { self.choose_opening(random) };
+        let mut opening = match storm {
+            Storm::Mixed => self.choose_opening(random),
+            Storm::OfDisks | Storm::Harmless => None,
+        };
         std::thread::scope(|scope| {
             while begun.elapsed() < STORM && !self.walk.weather.is_over() {
                 pause(POLL_INTERVAL);
@@ -199,7 +271,7 @@ impl Director<'_> {
                     idle_since = Instant::now();
                 }
                 let waited = idle_since.elapsed().checked_sub(gap);
-                let choice = opening.take().or_else(|| self.choose(random, waited?, is_of_disks));
+                let choice = opening.take().or_else(|| self.choose(random, waited?, storm));
                 let Some((fault, host, target)) = choice else {
                     continue;
                 };
@@ -222,6 +294,12 @@ impl Director<'_> {
                 idle_since = Instant::now();
                 gap = Duration::from_millis(random.random_range(200..2000));
                 at_once = if random.random_ratio(2, 5) { 2 } else { 1 };
+                if storm == Storm::Harmless {
+                    at_once = 1;
+                    // Without a pause in which the cluster is seen to work, two hesitations are one long one.
+                    gap += Duration::from_secs(3);
+                    self.walk.record.count(|report| report.hesitations += 1);
+                }
             }
         });
     }
@@ -257,7 +335,7 @@ impl Director<'_> {
     }
 
     /// For a while, it waits for an action and a fault that have not met yet.
-    fn choose(&self, random: &mut StdRng, waited: Duration, is_of_disks: bool) -> Option<(Fault, usize, Activity)> {
+    fn choose(&self, random: &mut StdRng, waited: Duration, storm: Storm) -> Option<(Fault, usize, Activity)> {
         let active = self.active.lock().clone();
         let mut choices = Vec::new();
         for activity in self.walk.weather.activities() {
@@ -268,11 +346,10 @@ impl Director<'_> {
                 _ => None,
             };
             let host = host.unwrap_or_else(|| random.random_range(0..MEMBERS));
-            if is_of_disks && (activity.hosts.len() < 2 || !activity.hosts.contains(&host)) {
+            if storm == Storm::OfDisks && (activity.hosts.len() < 2 || !activity.hosts.contains(&host)) {
                 continue;
             }
-            for fault in Fault::all(self.walk).filter(|it| it.is_of_disks() == is_of_disks && it.suits(activity.action))
-            {
+            for fault in Fault::all(self.walk).filter(|it| storm.has(*it) && it.suits(activity.action)) {
                 let is_in_the_way = |&(other, at): &(Fault, usize)| {
                     let is_same_target = (at == host && other.is_of_network() == fault.is_of_network())
                         || (other == fault && fault.is_of_all_hosts());
@@ -344,6 +421,10 @@ impl Director<'_> {
                 self.without_links(links.take(random.random_range(1..=2)).collect(), || pause(hold))
             }
             Fault::SlowLink => self.with_slow_link(host, hold),
+            Fault::SwitchSilent => self.with_silent_switch(random),
+            Fault::DiskStalls => self.with_stalled_disks(&[host], random),
+            Fault::DisksStall if random.random() => self.with_stalled_disks(&[host, other], random),
+            Fault::DisksStall => self.with_stalled_disks(&[0, 1, 2], random),
             Fault::FullPool => self.with_full_pools(host, 0, hold),
             Fault::CephDaemonKilled => self.without_ceph_daemon(if random.random() { "osd.0" } else { "mon.m1" }, hold),
             Fault::TargetFails => backup_target::with_failing_directory(self.walk.world, hold, random),
@@ -460,6 +541,23 @@ impl Director<'_> {
         }
     }
 
+    fn with_silent_switch(&self, random: &mut StdRng) -> Result<()> {
+        let hold = match self.walk.weather.harmless_time() {
+            Some(_) => Duration::from_millis(random.random_range(1000..=HARMLESS_SILENCE_MS)),
+            None => draw_hesitation(random),
+        };
+        let links = (0..MEMBERS).flat_map(|host| links_of(host, false));
+        self.without_links(links.collect(), || pause(hold))
+    }
+
+    fn with_stalled_disks(&self, hosts: &[usize], random: &mut StdRng) -> Result<()> {
+        let lab = self.walk.world.cluster.lab();
+        let stalled: Option<Vec<_>> = hosts.iter().map(|host| lab[*host].stall_disk()).collect();
+        let _stalled = stalled.context("its disk cannot stand still")?;
+        pause(draw_hesitation(random));
+        Ok(())
+    }
+
     fn with_slow_link(&self, host: usize, hold: Duration) -> Result<()> {
         let tc = |words: &str| {
             let run = || Command::new("tc").args(words.split(' ')).status();
@@ -520,6 +618,12 @@ impl Director<'_> {
             }
         }
     }
+}
+
+/// Half of them are short, so that a storm has more than one.
+fn draw_hesitation(random: &mut StdRng) -> Duration {
+    let longest_ms = if random.random() { 5000 } else { HARMLESS_STALL_MS };
+    Duration::from_millis(random.random_range(1000..=longest_ms))
 }
 
 /// All links of a member to the others, and maybe to the storage, which comes after them.

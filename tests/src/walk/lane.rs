@@ -38,6 +38,9 @@ pub struct Subject {
     pub power_on: Option<bool>,
     /// Its guest was seen to run, and nothing has happened since that may make it boot again.
     pub is_steady: bool,
+    /// If its guest was seen to run, and nothing was asked since that may make it boot: in which harmless time, and how
+    /// often it had booted.
+    pub unharmed: Option<(u32, u64)>,
     pub may_be_paused: bool,
     /// Nobody has asked for its deletion.
     pub is_wanted: bool,
@@ -57,6 +60,7 @@ impl Subject {
             kind,
             power_on: None,
             is_steady: false,
+            unharmed: None,
             may_be_paused: false,
             is_wanted: true,
             last_line: None,
@@ -186,6 +190,7 @@ impl<'a> Lane<'a> {
         self.walk.coverage.count(self.subject.kind, action);
         self.current = (action, vm.clone());
         self.listen()?;
+        self.subject.unharmed.take_if(|_| action.may_boot());
         self.subject.ledger.begin_point();
         let outcome = self.perform(action, &vm)?;
         self.walk.weather.set_activity(self.index, None);
@@ -253,6 +258,7 @@ impl<'a> Lane<'a> {
         let calm = walk.weather.calm().filter(|calm| *calm == self.recovered);
         let places = calm.map(|_| self.places()).unwrap_or_default();
         self.announce();
+        self.subject.unharmed.take_if(|_| action.may_boot());
 
         let outcome = walk.world.command(&self.subject.name, command);
         let was_calm = calm.is_some() && calm == walk.weather.calm();
@@ -333,7 +339,18 @@ impl<'a> Lane<'a> {
             report.acked += ledger.acked - before.0;
             report.boots += ledger.boots - before.1;
         });
+        self.check_unharmed();
         verdict
+    }
+
+    fn check_unharmed(&mut self) {
+        let (walk, subject) = (self.walk, &mut self.subject);
+        let now = walk.weather.harmless_time();
+        subject.unharmed.take_if(|(time, _)| Some(*time) != now);
+        let has_booted = subject.unharmed.take_if(|(_, boots)| subject.ledger.boots > *boots);
+        if has_booted.is_some() && walk.judges_harm() {
+            walk.report(Category::Needless, &subject.name, "has booted anew");
+        }
     }
 
     fn try_fetch(&mut self) -> Result<Option<Vm>, String> {
@@ -408,6 +425,8 @@ impl<'a> Lane<'a> {
             };
             observation.check()?;
             self.subject.is_steady = ledger.acked > acked;
+            let time = walk.weather.harmless_time().filter(|_| self.subject.is_steady);
+            self.subject.unharmed = time.map(|time| (time, ledger.boots));
             Ok(Ok(()))
         });
         verdict.map_err(|text| (Category::Stuck, text))?

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! In a storm an action may fail. In a calm it works, or is refused beforehand for a reason. The data is judged always.
+//! In a calm, and in a storm in which disks and links only hesitate, no VM may be frozen or boot, and no host be fenced.
 //! A seed fixes the choices, not the timing, so a failure keeps its history and its logs.
 
 mod actions;
@@ -68,6 +69,9 @@ pub struct Options {
     /// Make only those storms
     #[arg(long, conflicts_with = "without_disk_faults")]
     pub only_disk_faults: bool,
+    /// For a machine that does other work: leave out disks and links that hesitate, and do not ask why a VM was frozen
+    #[arg(long)]
+    pub without_hesitation: bool,
     /// End at the first finding
     #[arg(long)]
     pub fail_fast: bool,
@@ -91,11 +95,11 @@ struct Walk<'a> {
 pub fn run(options: &Options) -> Result<Report> {
     let seed = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let mut random = StdRng::seed_from_u64(seed);
-    let plan = Plan::draw(&mut random, options.without_ceph);
+    let plan = Plan::draw(&mut random, options);
     eprintln!("walk with seed {seed}: {plan}");
     let record = Record::new(seed);
     record.count(|report| report.world = plan.to_string());
-    let cluster = world::build()?;
+    let cluster = world::build(plan)?;
     let outcome = cluster.lab().run_with(async || {
         let world = World::start(&cluster, plan, &record).await?;
         let walk = Walk {
@@ -186,7 +190,12 @@ impl Walk<'_> {
         }
     }
 
-    /// A late answer on an overloaded machine is not held against the product. Nothing else is excused.
+    /// With short timings, the load of the walk is enough for a host to lose its lease.
+    fn judges_harm(&self) -> bool {
+        !self.options.without_hesitation && !self.world.has_short_timings
+    }
+
+    /// A late answer on an overloaded machine is not held against the product.
     fn report(&self, category: Category, vm: &str, text: &str) {
         match self.weather.overload(self.world.freezes()) {
             Some(load) if category.may_be_late() => self.record.excuse(vm, text, load),

@@ -28,6 +28,8 @@ pub enum Category {
     Failed,
     /// An action was refused without a good reason.
     Refused,
+    /// A VM was frozen or has booted, or a host was fenced, and no fault explains it.
+    Needless,
     Leftover,
     /// A program has panicked or ended, or the lab is broken.
     Crash,
@@ -48,6 +50,8 @@ pub struct Report {
     /// How many steps were done, refused, failed, or left without an answer.
     pub outcomes: BTreeMap<&'static str, u64>,
     pub faults: u64,
+    /// Those of them that had to cost no VM.
+    pub hesitations: u64,
     pub steps_per_min: u64,
     pub faults_per_min: f64,
     pub acked: u64,

@@ -48,6 +48,9 @@ struct State {
     end: Instant,
     was_cut_short: bool,
     is_storm: bool,
+    /// Counts the storms that may cost a VM, and says whether this is one.
+    harmful_storms: u32,
+    is_harmful: bool,
     /// Counts the calms.
     calm: u32,
     freezes: usize,
@@ -64,6 +67,8 @@ impl Weather {
             end: Instant::now() + duration,
             was_cut_short: false,
             is_storm: false,
+            harmful_storms: 0,
+            is_harmful: false,
             calm: 1,
             freezes: 0,
             recovered: vec![0; lanes],
@@ -85,8 +90,17 @@ impl Weather {
         self.0.lock().was_cut_short
     }
 
-    pub fn begin_storm(&self) {
-        self.0.lock().is_storm = true;
+    pub fn begin_storm(&self, is_harmful: bool) {
+        let mut state = self.0.lock();
+        state.is_storm = true;
+        state.is_harmful = is_harmful;
+        state.harmful_storms += u32::from(is_harmful);
+    }
+
+    /// The number of this time without a storm that may cost a VM; none in such a storm.
+    pub fn harmless_time(&self) -> Option<u32> {
+        let state = self.0.lock();
+        (!state.is_storm || !state.is_harmful).then_some(state.harmful_storms)
     }
 
     /// `freezes`: how often hosts have frozen a VM so far.

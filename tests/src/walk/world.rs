@@ -1,5 +1,6 @@
 //! The cluster of a walk: what a seed draws of it, how it is set up, and how it is called.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,6 +15,7 @@ use serde_json::Value;
 use tokio::runtime::Handle;
 use tonic::{Code, Status};
 
+use super::Options;
 use super::cheap_key::make_cheap;
 use super::record::{Category, Record};
 use crate::lab::ceph::{CEPH_POOL, CephLab};
@@ -26,6 +28,9 @@ pub const DISK_SIZE: &str = "16M";
 pub const LOCAL_POOLS: [&str; 2] = ["default", SPARE_POOL];
 const POOLS_BYTES: u64 = 4 << 30;
 const STORE_BYTES: u64 = 2 << 30;
+/// What a cheap SSD writes once its cache is full, and the speed of a cheap switch.
+const CHEAP_DISK_MB_PER_S: u64 = 40;
+const CHEAP_LINK_MBIT: u32 = 1000;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Far more than the CLI is told to wait.
@@ -90,14 +95,16 @@ pub struct Plan {
     has_witness: bool,
     has_ceph: bool,
     has_short_timings: bool,
+    has_cheap_hardware: bool,
 }
 
 impl Plan {
-    pub fn draw(random: &mut StdRng, without_ceph: bool) -> Self {
+    pub fn draw(random: &mut StdRng, options: &Options) -> Self {
         Self {
             has_witness: random.random_ratio(1, 4),
-            has_ceph: random.random_ratio(1, 3) && !without_ceph,
+            has_ceph: random.random_ratio(1, 3) && !options.without_ceph,
             has_short_timings: random.random_ratio(1, 3),
+            has_cheap_hardware: random.random_ratio(2, 3) && !options.without_hesitation,
         }
     }
 }
@@ -111,7 +118,11 @@ impl fmt::Display for Plan {
         };
         let ceph = if self.has_ceph { "with" } else { "without" };
         let timings = if self.has_short_timings { "short" } else { "default" };
-        write!(out, "{hosts}, {ceph} Ceph, {timings} timings")
+        let hardware = if self.has_cheap_hardware { "cheap" } else { "fast" };
+        write!(
+            out,
+            "{hosts}, {ceph} Ceph, {timings} timings, {hardware} disks and links"
+        )
     }
 }
 
@@ -188,13 +199,23 @@ impl fmt::Display for Outcome {
 }
 
 /// Hosts whose pools and store lose their page cache in a power cut.
-pub fn build() -> Result<NamespaceCluster> {
+pub fn build(plan: Plan) -> Result<NamespaceCluster> {
     let cluster = NamespaceCluster::build_with_pool(MEMBERS, HostDiskKind::Directory)?.with_spare_pool()?;
     for (index, host) in cluster.lab().hosts().iter().enumerate() {
         let directory = cluster.server_dir(index);
         host.assign_identity()?;
-        host.make_volatile(&directory.join("pools"), POOLS_BYTES)?;
-        host.make_volatile(&directory.join("chainfire"), STORE_BYTES)?;
+        let partitions = [
+            (directory.join("pools"), POOLS_BYTES),
+            (directory.join("chainfire"), STORE_BYTES),
+        ];
+        if plan.has_cheap_hardware {
+            host.make_cheap_disk(&partitions, CHEAP_DISK_MB_PER_S)?;
+            cluster.lab().limit_inbound(index, CHEAP_LINK_MBIT)?;
+        } else {
+            for (directory, bytes) in &partitions {
+                host.make_volatile(directory, *bytes)?;
+            }
+        }
         let pools = host.volatile_from_outside().context("the host is off")?;
         for pool in LOCAL_POOLS {
             std::fs::create_dir(pools.join(pool))?;
@@ -229,6 +250,11 @@ fn is_crash(line: &str) -> bool {
     line.contains("panicked") || signals.iter().any(names_signal)
 }
 
+fn tells_of_lost_lease(line: &str) -> bool {
+    let messages = ["freezing the VM", "frozen by the guard", "host session lost"];
+    messages.iter().any(|message| line.contains(message))
+}
+
 pub struct World<'a> {
     pub cluster: &'a NamespaceCluster,
     pub ceph: Option<CephLab>,
@@ -236,6 +262,8 @@ pub struct World<'a> {
     pub hosts: usize,
     /// So short that a busy host may be fenced without a fault.
     pub has_short_timings: bool,
+    /// Only those disks can stand still.
+    pub has_cheap_hardware: bool,
     record: &'a Record,
     runtime: Handle,
     clients: Vec<Client>,
@@ -255,6 +283,7 @@ impl<'a> World<'a> {
             ceph: ceph.transpose()?,
             hosts: MEMBERS - usize::from(plan.has_witness),
             has_short_timings: plan.has_short_timings,
+            has_cheap_hardware: plan.has_cheap_hardware,
             record,
             runtime: Handle::current(),
             clients: (0..MEMBERS).map(client).collect::<Result<_>>()?,
@@ -434,13 +463,21 @@ impl<'a> World<'a> {
         left.is_empty().then_some(()).ok_or_else(|| left.join(", "))
     }
 
-    /// How often hosts have frozen a VM because their lease ran out.
+    /// How often hosts have told of a lease that ran out.
     pub fn freezes(&self) -> usize {
-        let count = |(_, log)| {
+        self.lost_leases().len()
+    }
+
+    /// The lines of the logs that tell of a frozen VM or a fenced host, with the names of their logs.
+    pub fn lost_leases(&self) -> BTreeSet<String> {
+        let mut lines = BTreeSet::new();
+        for (name, log) in logs(self.cluster.lab().directory()) {
             let text = std::fs::read(log).unwrap_or_default();
-            String::from_utf8_lossy(&text).matches("freezing the VM").count()
-        };
-        logs(self.cluster.lab().directory()).map(count).sum()
+            let text = String::from_utf8_lossy(&text);
+            let found = text.lines().filter(|line| tells_of_lost_lease(line));
+            lines.extend(found.map(|line| format!("{name}: {line}")));
+        }
+        lines
     }
 
     /// Whether each host has opened a session since its server started. After a reboot that takes seconds, in which

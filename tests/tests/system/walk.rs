@@ -13,6 +13,7 @@ fn walk(seed: u64, world: &str) {
         without_ceph: true,
         without_disk_faults: true,
         only_disk_faults: false,
+        without_hesitation: true,
         fail_fast: false,
         coverage: None,
     };

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::cheap_disk::{CheapDisk, StalledDisk};
 use super::disk::HostDisk;
 use super::namespace::{HolderProcess, NetNamespace, run_with_input, spawn_in_pid_namespace};
 use super::process::Process;
@@ -60,6 +61,7 @@ pub struct LabHost {
     anchor_mounts: PathBuf,
     power: Mutex<Option<PoweredState>>,
     volatile: Mutex<Vec<VolatileFs>>,
+    cheap_disk: Mutex<Option<CheapDisk>>,
 }
 
 /// The parts that exist only while the host is on.
@@ -101,6 +103,7 @@ impl LabHost {
             anchor_mounts: anchor.namespace("mnt"),
             power: Mutex::new(None),
             volatile: Mutex::default(),
+            cheap_disk: Mutex::default(),
         };
         let addresses = format!(
             "link set lo up\naddr add {}/24 dev eth0\naddr add {}/64 dev eth0 nodad\nlink set eth0 up\n",
@@ -168,11 +171,43 @@ impl LabHost {
 
     /// From now on, this directory is a file system of its own that loses in a power cut what was not synced.
     pub fn make_volatile(&self, directory: &Path, size_bytes: u64) -> Result<(), LabError> {
-        let image = self.logs.join(format!("volatile-{}.img", self.volatile.lock().len()));
-        let volatile = VolatileFs::create(image, directory, size_bytes)?;
-        self.change_mounts(&volatile.mount_script(), directory)?;
+        let number = self.volatile.lock().len();
+        let volatile = VolatileFs::create(self.volatile_image(number), directory, size_bytes)?;
+        self.add_volatile(volatile)
+    }
+
+    /// The same for several directories, which share one disk that writes so many megabytes in a second.
+    pub fn make_cheap_disk(&self, directories: &[(PathBuf, u64)], write_mb_per_s: u64) -> Result<(), LabError> {
+        let mut partitions = Vec::new();
+        for (number, (directory, size_bytes)) in (self.volatile.lock().len()..).zip(directories) {
+            partitions.push(VolatileFs::create(self.volatile_image(number), directory, *size_bytes)?);
+        }
+        let images: Vec<PathBuf> = partitions.iter().map(|it| it.image.clone()).collect();
+        let disk = CheapDisk::start(&images, write_mb_per_s, &self.logs.join("disk.pid"))?;
+        for partition in &mut partitions {
+            disk.take(partition);
+        }
+        *self.cheap_disk.lock() = Some(disk);
+        partitions.into_iter().try_for_each(|it| self.add_volatile(it))
+    }
+
+    /// Stops that disk until the returned value is dropped, which must be before a power cut.
+    pub fn stall_disk(&self) -> Option<StalledDisk> {
+        self.cheap_disk.lock().as_ref().map(CheapDisk::stall)
+    }
+
+    fn volatile_image(&self, number: usize) -> PathBuf {
+        self.logs.join(format!("volatile-{number}.img"))
+    }
+
+    fn add_volatile(&self, volatile: VolatileFs) -> Result<(), LabError> {
+        self.mount_volatile(&volatile)?;
         self.volatile.lock().push(volatile);
         Ok(())
+    }
+
+    fn mount_volatile(&self, volatile: &VolatileFs) -> Result<(), LabError> {
+        volatile.mount(|script| self.change_mounts(script, &volatile.directory))
     }
 
     /// The first of those directories as the test sees it, while the host is on.
@@ -257,8 +292,7 @@ impl LabHost {
         });
         drop(power);
         let volatile = self.volatile.lock().clone();
-        let mount = |volatile: &VolatileFs| self.change_mounts(&volatile.mount_script(), &volatile.directory);
-        volatile.iter().try_for_each(mount)
+        volatile.iter().try_for_each(|it| self.mount_volatile(it))
     }
 
     /// Kills every process on the host at once, like a power cut. The disk stays.

@@ -19,6 +19,7 @@
 //!
 //! A lab needs root. If namespaces cannot be created, the lab returns an error; it never skips the test.
 
+mod cheap_disk;
 mod directory;
 mod disk;
 mod error;
@@ -29,6 +30,7 @@ mod namespace;
 mod process;
 mod volatile;
 
+pub use cheap_disk::StalledDisk;
 pub use directory::{CleanupProcess, KEEP_ENV, OwnedDirectory};
 pub use disk::HostDiskKind;
 pub use error::LabError;

@@ -17,7 +17,9 @@ const PIN_FILE: &str = ".volatile";
 
 #[derive(Debug, Clone)]
 pub(super) struct VolatileFs {
-    image: PathBuf,
+    pub image: PathBuf,
+    /// The mount namespace that has the image.
+    pub namespace: PathBuf,
     /// Where it is mounted on its host.
     pub directory: PathBuf,
 }
@@ -30,14 +32,37 @@ impl VolatileFs {
         mkfs.args(["-q", "-m", "0", "-N", "4096", "-E", "lazy_journal_init=1"])
             .arg(&image);
         run_with_input(mkfs, "mkfs.ext4", "e2fsprogs", "")?;
-        let directory = directory.to_owned();
-        Ok(Self { image, directory })
+        Ok(Self {
+            image,
+            namespace: format!("/proc/{}/ns/mnt", std::process::id()).into(),
+            directory: directory.to_owned(),
+        })
     }
 
-    /// Mounts it on `$0`.
-    pub fn mount_script(&self) -> String {
-        let image = self.image.display();
-        format!(r#"mkdir -p "$0"; mount -o loop '{image}' "$0"; rm -rf "$0/lost+found"; : >"$0/{PIN_FILE}""#)
+    /// Runs losetup with these options for the image.
+    fn losetup(&self, options: &[&str]) -> Result<String, LabError> {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--mount={}", self.namespace.display()));
+        command.args(["--", "losetup"]).args(options).arg(&self.image);
+        let output = command.output().map_err(LabError::for_path(&self.image))?;
+        if !output.status.success() {
+            return Err(LabError::CommandFailed {
+                command: "losetup".to_owned(),
+                stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+            });
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+
+    /// Calls `run` with a script that mounts it on `$0`.
+    pub fn mount(&self, run: impl FnOnce(&str) -> Result<(), LabError>) -> Result<(), LabError> {
+        let device = self.losetup(&["--find", "--show"])?;
+        let script = format!(r#"mkdir -p "$0"; mount {device} "$0"; rm -rf "$0/lost+found"; : >"$0/{PIN_FILE}""#);
+        let mounted = run(&script);
+        // A device that is in use stays until its last user has ended.
+        let mut detach = Command::new("losetup");
+        detach.args(["-d", &device]);
+        mounted.and(run_with_input(detach, "losetup", "mount", ""))
     }
 
     /// Keeps it mounted while its host dies, which would otherwise unmount it cleanly. `mounted`: as the test sees it.
@@ -58,8 +83,7 @@ impl VolatileFs {
         drop(held);
         let begun = Instant::now();
         while begun.elapsed() < RELEASE_TIMEOUT {
-            let listed = Command::new("losetup").arg("-j").arg(&self.image).output();
-            if listed.map_err(LabError::for_path(&self.image))?.stdout.is_empty() {
+            if self.losetup(&["--associated"])?.is_empty() {
                 return Ok(());
             }
         }
