@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Scenario 10: the disk under the server that leads is full. See the .md of the same name. Makes a cluster of its own on
-# this machine, with a small disk for each server: that takes root. No other cluster is touched.
+# Scenario 10: the disk under the server that leads is full, or stands still. See the .md of the same name. Makes a
+# cluster of its own on this machine, with a small disk for each server: that takes root. No other cluster is touched.
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/shared.sh"
 . "$(dirname "$0")/own-cluster.sh"
@@ -40,4 +40,30 @@ until_whole "$full"
 until_true "it is as before" 30 is_in_state "$full" "$kept" RUNNING
 measured "room is made, until all is as before" "$begun"
 [[ $(qemu_of "$kept") == "$qemu" ]] || fail "there are other QEMUs than before"
+
+# Whether the disk has stood still for much longer than a failover takes.
+has_stood_still() {
+    local pid
+    for pid in "${qemus[@]}"; do executes "$pid" || fail "a VM was frozen because a disk stands still"; done
+    has_passed "$begun" 15000
+}
+
+lease_on_each slow
+host=$(leader_of "${NODES[0]}")
+slow=$(node_of "$host")
+mapfile -t healthy < <(others "$slow")
+begun=$(now)
+fsfreeze --freeze "$(directory_of "$slow")"
+until_true "a change is accepted" 30 call "${healthy[0]}" ClusterService/CreateToken '{"uses":1}' &>/dev/null
+another_leads "${healthy[0]}" "$host" || fail "the leader has not given way"
+measured "the disk of the leader stands still, until a change is accepted again" "$begun"
+until_true "the time is over" 30 has_stood_still
+
+begun=$(now)
+fsfreeze --unfreeze "$(directory_of "$slow")"
+until_whole "$slow"
+measured "the disk goes on after 15 s, until all is as before" "$begun"
+for index in "${!leased[@]}"; do
+    [[ $(qemu_of "${leased[index]}") == "${qemus[index]}" ]] || fail "a VM has booted because a disk stood still"
+done
 table

@@ -21,12 +21,18 @@ find_programs() {
     SERVER+=(--allow-files /)
 }
 
+# mount_disk DIRECTORY: as on a real host, the sockets of the VMs are not on the disk.
+mount_disk() {
+    mkfs.ext4 -q -m 0 -N 1024 -J size=4 -b 4096 "$1.img" "${DISK_MB}M" >/dev/null && mount -o loop "$1.img" "$1" &&
+        rmdir "$1/lost+found" && mkdir "$1/run" && mount -t tmpfs -o mode=755 plasmavmc-runbook "$1/run"
+}
+
 # begin NODE NAME ARGUMENT...: the server of a host of its own.
 begin() {
     local node=$1 name=$2 port=${1##*:}
     shift 2
     mkdir -p "$(directory_of "$node")"
-    [[ -z ${DISK_MB:-} ]] || mount -t tmpfs -o "size=${DISK_MB}m" plasmavmc-runbook "$(directory_of "$node")" ||
+    [[ -z ${DISK_MB:-} ]] || mount_disk "$(directory_of "$node")" ||
         fail "no disk of its own could be mounted: this script takes root"
     setsid "${SERVER[@]}" --dir "$(directory_of "$node")" --name "$name" --cluster-listen "127.0.0.1:$((port + 1))" "$@" \
         --listen "$node" </dev/null >>"$(directory_of "$node").log" 2>&1 &
@@ -61,6 +67,8 @@ end_cluster() {
     set +e
     for index in 0 1 2; do
         directory=$(directory_of "$(address "$index")")
+        # No process can end while it waits for a disk that stands still.
+        [[ -z ${DISK_MB:-} ]] || fsfreeze --unfreeze "$directory" 2>/dev/null
         if ((status != 0)) && [[ -e $directory.log ]]; then
             echo "--- last words of the server in $directory" >&2
             tail -n 15 "$directory.log" >&2
