@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, ExplainVmRequest, HaPolicy, Vm};
 use serde_json::{Value, json};
 
-use crate::failover::{QemuSampler, create_leased_on, leader, until_failed_over};
+use crate::failover::{QemuSampler, create_leased_on, ha_vm_request, leader, until_failed_over};
 use crate::lab::cluster::{Client, NamespaceCluster, micro_request};
 use crate::replicas::{journal_guest, until_protected};
 
@@ -82,7 +82,9 @@ fn run_trials(trials: usize, replicated: bool) -> Result<Figures> {
                 found.push(seen);
             }
         }
-        Ok(summarize_trials(&followers, &leaders))
+        let mut figures = summarize_trials(&followers, &leaders);
+        figures.insert("frozen_vms", json!(super::many::count_logged_freezes(&cluster)?));
+        Ok(figures)
     })?;
     let doubles = sampler.double_runs();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}");
@@ -108,6 +110,11 @@ async fn measure_failover(
         .find(|host| *host != victim && *host != leads)
         .context("another")?;
     let name = format!("trial-{trial}-{is_leader}");
+    let mut bystanders = Vec::new();
+    for host in (0..HOSTS).filter(|host| *host != victim) {
+        let request = ha_vm_request(&format!("{name}-beside-{host}"));
+        bystanders.push(create_leased_on(cluster, host, request).await?);
+    }
     let vm = match replicated {
         true => create_protected_on(cluster, victim, journal_guest(&name)?).await?,
         false => create_leased_on(cluster, victim, ha_guest_request(&name)?).await?,
@@ -128,7 +135,9 @@ async fn measure_failover(
         .await?;
     let ready = cut.elapsed().as_secs_f64();
     let (fenced, placed) = decision_times(&client, &vm, cut_ms).await?;
-    client.delete_vm(&vm.id, true).await?;
+    for vm in bystanders.iter().chain([&vm]) {
+        client.delete_vm(&vm.id, true).await?;
+    }
     restart_host(cluster, victim, asked).await?;
     Ok(Trial {
         fenced,

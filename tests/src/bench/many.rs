@@ -143,7 +143,7 @@ async fn until_all_run_on(client: &Client, host: &str, count: usize) -> Result<(
 }
 
 /// How many VMs the servers have frozen. The sampler misses those whose lease was renewed before the guard acted.
-fn count_logged_freezes(cluster: &NamespaceCluster) -> Result<usize> {
+pub(super) fn count_logged_freezes(cluster: &NamespaceCluster) -> Result<usize> {
     let mut vms = BTreeSet::new();
     for host in 0..HOSTS {
         let server = cluster.server(host).context("a host has no server")?;
