@@ -159,20 +159,6 @@ impl Break {
         }
     }
 
-    /// Where the search begins. Few seeds reveal these breaks, and this one did. If it no longer does, the search goes on.
-    pub const fn first_seed(self) -> u64 {
-        match self {
-            Break::ThawOrderWithoutEpoch => 4107,
-            Break::ClaimWithoutAttempt => 2376,
-            Break::NoSession => 1282,
-            Break::IdleReplica => 635,
-            Break::MixtureUntold => 533,
-            Break::BackupUnverified => 463,
-            Break::StartOpenExport => 396,
-            _ => 1,
-        }
-    }
-
     /// Whether the break is a fault that the design does not tolerate, not a disabled rule.
     pub fn is_untolerated_fault(self) -> bool {
         self == Break::GuardHeldUp

@@ -250,7 +250,7 @@ pub fn check_all_breaks(seeds: u64) -> bool {
     let mut missed = Vec::new();
     let mut table = BTreeMap::new();
     for broken in Break::ALL.iter().copied().filter(|it| !it.is_combination_only()) {
-        let caught = detect_break(broken.first_seed(), seeds, broken);
+        let caught = detect_break(1, seeds, broken);
         let seed = caught.seed.map_or("-".to_owned(), |seed| seed.to_string());
         let with = if caught.with.is_empty() {
             "alone".to_owned()

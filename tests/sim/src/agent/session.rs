@@ -7,6 +7,7 @@ use plasmavmc_core::session::{
 use plasmavmc_core::stored::Key;
 use plasmavmc_core::terms::LeaseTerms;
 use plasmavmc_core::transaction::Transaction;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostCapacity, HostInfo, PoolName, Session, Usage};
 
 use crate::breaks::Break;
@@ -18,6 +19,14 @@ const CALL_TIMEOUT_MS: u64 = 4000;
 const APPLIED_POLL_INTERVAL_MS: u64 = 10;
 
 impl World {
+    /// The view of the session and its lease. It is that of the VMs, so a host with a lease knows what it has lost.
+    pub fn view_of_session(&self, site: usize) -> &ClusterView {
+        if self.has_break(Break::SessionNotMatched) {
+            return self.store.latest_view();
+        }
+        &self.store.commit_at(self.sites[site].applied).view
+    }
+
     fn session_inputs(&self, site: usize) -> Option<SessionInput> {
         let here = &self.sites[site];
         let contact = &here.server.as_ref()?.contact;
@@ -27,7 +36,7 @@ impl World {
             has_guard: here.guard_gone_ms.is_none(),
             has_news: contact.sent_usage != Some(self.usage(site)) || self.is_eager_to_shorten(site),
             leases: contact.lease_status,
-            view: ViewedSession::of(&self.store.commit_at(here.applied).view, here.host),
+            view: ViewedSession::of(self.view_of_session(site), here.host),
         })
     }
 
@@ -94,6 +103,9 @@ impl World {
             }
             SessionStep::Close(change) => self.propose_for_session(site, run, change, "closing"),
             SessionStep::Send(heartbeat) => self.send_heartbeat(site, run, heartbeat),
+        }
+        if self.has_break(Break::SessionNotMatched) {
+            self.tell_facts(site);
         }
         self.step_leases(site);
     }
@@ -184,7 +196,7 @@ impl World {
         if !self.is_awaited(site, run, number) {
             return;
         }
-        if self.sites[site].applied < index {
+        if self.sites[site].applied < index && !self.has_break(Break::SessionNotMatched) {
             let event = SimEvent::SessionRead {
                 site,
                 run,
@@ -201,7 +213,7 @@ impl World {
     fn stored_session(&self, site: usize) -> StoredSessionState {
         let me = &self.sites[site];
         let is_dead = |session: &Session| !me.is_clone && me.past_boots.contains(&(session.instance, session.boot_id));
-        let mut state = StoredSessionState::of(&self.store.commit_at(me.applied).view, me.host, is_dead);
+        let mut state = StoredSessionState::of(self.view_of_session(site), me.host, is_dead);
         if self.has_break(Break::StrangerAfterFence) {
             state.may_run_vms = false;
         }

@@ -78,13 +78,8 @@ impl World {
             return;
         };
         let mut duration_ms = self.rng.in_range(self.setup.delays.action) / 4;
-        let (percent, late) = if self.has_break(Break::ThawOrderWithoutEpoch) {
-            (60, (3000, 13_000))
-        } else {
-            (self.setup.delays.late_percent, self.setup.delays.late)
-        };
-        if !self.healed && self.rng.percent_chance(percent) {
-            duration_ms += self.rng.in_range(late);
+        if !self.healed && self.rng.percent_chance(self.setup.delays.late_percent) {
+            duration_ms += self.rng.in_range(self.setup.delays.late);
         }
         let request = ThawRequest {
             vm,
@@ -98,6 +93,12 @@ impl World {
 
     /// The request arrives at the guard, even if the server that sent it is gone.
     pub fn on_thaw_request(&mut self, site: usize, request: ThawRequest) {
+        // The worst moment for it is the first of the next session, which chance would hit once in thousands of seeds.
+        let guard = self.sites[site].guard.as_ref();
+        let is_same_session = guard.is_some_and(|guard| guard.deadman.epoch() == Some(request.epoch));
+        if self.has_break(Break::ThawOrderWithoutEpoch) && is_same_session && !self.healed {
+            return self.schedule_in(10, SimEvent::ThawRequest { site, request });
+        }
         let there = self.sites[site].live_qemu(request.vm);
         let is_same = there.is_some_and(|qemu| qemu.attempt == request.attempt);
         if is_same || self.has_break(Break::ClaimWithoutAttempt) {

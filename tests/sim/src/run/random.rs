@@ -121,6 +121,9 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
         if broken == Some(Break::NoSealAfterRepair) {
             setup.guests_idle_from_ms = HEAL_AT_MS;
         }
+        if broken == Some(Break::IdleReplica) {
+            setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS / 2));
+        }
     }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
@@ -148,6 +151,9 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     if profile == FaultProfile::Replicas {
         replicas::add_rot(&setup, broken, &mut events);
         replicas::add_disk_changes(&setup, &mut events);
+    }
+    if broken == Some(Break::NoSession) && profile == FaultProfile::Replicas {
+        replicas::add_unnoticed_fences(&setup, &mut events);
     }
     if setup.has_disk_operations {
         replicas::add_operations(&setup, broken, &mut events);

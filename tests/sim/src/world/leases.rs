@@ -105,8 +105,7 @@ impl World {
 
     /// The server has applied commits.
     pub fn tell_facts(&mut self, site: usize) {
-        let Some(server) = &self.sites[site].server else { return };
-        let mut facts = LeaseFacts::of(&self.store.commit_at(server.applied).view);
+        let mut facts = LeaseFacts::of(self.view_of_session(site));
         if self.has_break(Break::TermsUsedUnstored)
             && let Some(own) = facts.sessions.get_mut(&self.sites[site].host)
         {

@@ -88,6 +88,7 @@ pub struct SimCounters {
     /// Blocks that have rotted, repairs, and rot that may stay because nothing could decide against it.
     pub rotted: u64,
     pub repairs: u64,
+    pub failed_repairs: u64,
     pub rot_excused: u64,
     /// VMs that needed a person in the end.
     pub stranded: u64,
@@ -119,6 +120,7 @@ impl std::ops::AddAssign for SimCounters {
         self.moves += other.moves;
         self.rotted += other.rotted;
         self.repairs += other.repairs;
+        self.failed_repairs += other.failed_repairs;
         self.rot_excused += other.rot_excused;
         self.stranded += other.stranded;
         self.accepted_losses += other.accepted_losses;

@@ -69,7 +69,7 @@ fn without_the_rule_of_gaps_a_host_whose_port_is_late_is_fenced() {
 #[test]
 fn without_any_rule_of_the_leases_one_outlives_its_session() {
     for broken in Break::ALL.iter().filter(|it| it.affects_leases()) {
-        let rule = detect_break(broken.first_seed(), 400, *broken).rule;
+        let rule = detect_break(1, 400, *broken).rule;
         assert_eq!(rule, Some("no lease outlives its session"), "{}", broken.word());
     }
 }
@@ -99,11 +99,7 @@ fn disabled_rules_of_replicas_lose_writes() {
 #[test]
 fn disabled_rules_of_reverts_restores_backups_and_moves_have_consequences() {
     for broken in Break::ALL.iter().filter(|it| it.affects_operations()) {
-        assert!(
-            detect_break(broken.first_seed(), 400, *broken).caught,
-            "{}",
-            broken.word()
-        );
+        assert!(detect_break(1, 400, *broken).caught, "{}", broken.word());
     }
 }
 
@@ -143,10 +139,11 @@ fn a_pause_that_meets_a_freeze_is_not_reported_as_done() {
 }
 
 #[test]
-fn a_repair_succeeds_at_its_second_try_after_the_other_host_has_paused() {
-    for seed in [3_007_901_032, 3_007_901_355] {
+fn a_repair_that_has_failed_is_tried_again() {
+    for seed in [535, 1020, 2045] {
         let (lived, _) = simulate_seed(seed, None, None);
         assert_eq!(lived.violations, []);
+        assert!(lived.counts.failed_repairs > 0, "seed {seed} no longer shows this");
         assert!(lived.counts.repairs > 0);
     }
 }
@@ -159,11 +156,6 @@ fn a_damaged_replica_that_becomes_unreadable_is_rebuilt() {
 #[test]
 fn the_result_of_a_scrub_does_not_wait_for_a_backup() {
     assert_eq!(simulate_seed(1_124_729_037, None, None).0.violations, []);
-}
-
-#[test]
-fn a_repair_that_has_failed_is_tried_again() {
-    assert_eq!(simulate_seed(1081, None, None).0.violations, []);
 }
 
 #[test]

@@ -30,6 +30,17 @@ pub(super) fn add_rot(setup: &SimSetup, broken: Option<Break>, events: &mut Vec<
     }
 }
 
+/// Hosts are fenced while they reach the store, and learn of it late.
+pub(super) fn add_unnoticed_fences(setup: &SimSetup, events: &mut Vec<(u64, ExternalEvent)>) {
+    let mut rng = Rng::new(setup.seed ^ 0xfe9c);
+    for at_ms in (FAULTS_FROM_MS..HEAL_AT_MS - 10_000).step_by(10_000) {
+        let site = rng.index(setup.hosts.len());
+        events.push((at_ms, ExternalEvent::Suspect(site, true)));
+        events.push((at_ms + rng.in_range((3000, 6000)), ExternalEvent::Lag(site, 4000)));
+        events.push((at_ms + 8000, ExternalEvent::Suspect(site, false)));
+    }
+}
+
 /// It has its own random numbers, too.
 pub(super) fn add_operations(setup: &SimSetup, broken: Option<Break>, events: &mut Vec<(u64, ExternalEvent)>) {
     use DiskRequest::{BackUp, DeleteSnapshot, DeleteUndo, Move, Restore, Revert, Undo};

@@ -223,6 +223,7 @@ impl KeeperStep<'_> {
         }
         let is_damaged = self.file(self.site)?.damage.is_some();
         if fails || is_damaged && *action != Action::Inspect {
+            self.world.counts.failed_repairs += u64::from(matches!(action, Action::Repair(..)));
             return Some(failure(!fails));
         }
         let (trusted, id) = (TrustedSeals::for_vm(self.view, self.vm), self.world.store.next_id());
