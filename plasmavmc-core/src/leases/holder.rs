@@ -135,6 +135,14 @@ impl Holder {
             .insert(terms.failover_ms, now_ms + terms.failover_ms);
     }
 
+    /// When the next renewal is due. `None`: no quorum has granted the last one.
+    pub fn renewal_due_ms(&self, heartbeat_ms: u64) -> Option<u64> {
+        let renewed_ms = self.renewed_ms?;
+        // When the timings have just got longer, the lease that is held is too short for their heartbeat.
+        let length_ms = self.lease?.left_ms(renewed_ms);
+        Some(renewed_ms + heartbeat_ms.min(length_ms / 3))
+    }
+
     pub fn without_lease_ms(&self, now_ms: u64) -> u64 {
         let since_ms = self.lease.map(|lease| lease.until_ms).or(self.asks_since_ms);
         since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))

@@ -190,12 +190,9 @@ impl Leases {
     pub fn due_ms(&self, now_ms: u64) -> u64 {
         let Some(asked_ms) = self.asked_ms else { return now_ms };
         let heartbeat_ms = self.facts.timings.heartbeat_ms;
-        let regular_ms = match self.terms_to_ask(now_ms).zip(self.holder.as_ref()) {
-            // While longer timings are not stored yet, the lease is too short for their heartbeat.
-            Some((terms, holder)) => holder
-                .renewed_ms
-                .map(|at_ms| at_ms + heartbeat_ms.min(terms.lease_ms / 3)),
-            None => self.answers.quorum_ms.map(|at_ms| at_ms + heartbeat_ms),
+        let regular_ms = match &self.holder {
+            Some(holder) if self.terms_to_ask(now_ms).is_some() => holder.renewal_due_ms(heartbeat_ms),
+            _ => self.answers.quorum_ms.map(|at_ms| at_ms + heartbeat_ms),
         };
         let regular_ms = regular_ms.unwrap_or(0).max(asked_ms + RETRY_MS);
         // What is known of another host has to be renewed before that host seems late.

@@ -402,6 +402,25 @@ fn longer_terms_are_stored_before_they_are_used_and_shorter_ones_after_the_longe
 }
 
 #[test]
+fn a_heartbeat_that_becomes_longer_than_the_lease_lets_none_run_out() {
+    let slow = TimingsFields {
+        heartbeat_ms: 5000,
+        freeze_after_ms: 20_000,
+        failover_after_ms: 30_000,
+    };
+    let slow = Timings::new(slow).unwrap();
+    let mut net = Net::new();
+    net.commit(&[1, 2, 3], |facts| facts.timings = slow);
+    net.change_first_session(&[1, 2, 3], |session| {
+        session.stored_terms = Some(LeaseTerms::from_timings(&slow));
+    });
+    for _ in 0..100 {
+        net.pass(100);
+        assert!(net.left_ms(1) >= 2000, "{}", net.left_ms(1));
+    }
+}
+
+#[test]
 fn without_a_guard_a_host_asks_for_the_time_of_a_lease() {
     let mut net = Net::new();
     let gone_since_ms = Some(net.now_ms);

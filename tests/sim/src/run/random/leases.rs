@@ -1,16 +1,27 @@
 //! Faults that aim at the leases.
 
 use plasmavmc_core::quorum::MemberId;
+use plasmavmc_types::{Timings, TimingsFields};
 
 use super::faults::FaultGenerator;
 use crate::world::external::ExternalEvent;
 use crate::world::voters::member_id;
 
 impl FaultGenerator<'_> {
-    /// What must cost no VM: disks stand still for up to 25 s, or the switch is silent for up to 2 s.
+    /// What must cost no VM: disks stand still for up to 25 s, the switch is silent for up to 2 s, or the timings get longer.
     pub fn add_hesitations(&mut self, from_ms: u64) {
         self.add_hesitation(from_ms);
         self.add_hesitation(from_ms + 30_000);
+        if self.rng.percent_chance(30) {
+            let scale = self.rng.in_range((2, 6));
+            let fields = TimingsFields {
+                heartbeat_ms: 1000 * scale,
+                freeze_after_ms: 4000 * scale,
+                failover_after_ms: 6000 * scale,
+            };
+            let at_ms = from_ms + self.rng.below(40_000);
+            self.push_event(at_ms, ExternalEvent::Timings(Timings::new(fields).unwrap_or_default()));
+        }
     }
 
     fn add_hesitation(&mut self, at_ms: u64) {

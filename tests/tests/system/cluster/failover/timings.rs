@@ -138,6 +138,17 @@ mod slow {
     }
 
     #[test]
+    fn a_heartbeat_that_becomes_longer_than_the_old_lease_freezes_nobody() {
+        on_hosts(3, |cluster, sampler| async move {
+            let watched = WatchedVms::on_all(&cluster).await?;
+            change(&cluster, 0, timings(5000, 20_000, 30_000)).await?;
+            // The old leases have ended by then.
+            tokio::time::sleep(Duration::from_millis(USUAL.failover_after_ms)).await;
+            watched.ran_on(&cluster, 0, &sampler).await
+        });
+    }
+
+    #[test]
     fn with_longer_timings_a_cut_freezes_nobody_that_froze_before() {
         on_hosts(3, |cluster, sampler| async move {
             let leads = leader(&cluster, 0).await?;
