@@ -1,9 +1,9 @@
-//! `torture scale`: a cluster of real servers grows, is measured at each size, and then loses a zone.
+//! `torture scale`: a cluster of real servers grows, is measured at each size, and then loses the zone of its leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use plasmavmc_proto::api::{CreateVmRequest, DirectBoot, SetHostZoneRequest, Vm, WatchOverviewRequest, vm::State};
 use serde::Serialize;
@@ -68,7 +68,6 @@ pub struct Report {
     pub double_runs: usize,
     pub zone_hosts: usize,
     pub zone_voters: usize,
-    pub zone_had_leader: bool,
     pub zone_failover_s: f64,
     /// How many VMs of the other zones, or that had just moved there, were frozen.
     pub zone_frozen_vms: usize,
@@ -271,6 +270,19 @@ impl Fleet<'_> {
         .await
     }
 
+    /// Restarts the server of each leader until one of these hosts is elected.
+    async fn make_leader_one_of(&self, hosts: &[usize], asked: usize) -> Result<()> {
+        for _ in 0..20 {
+            let leads = leader(self.cluster, asked).await?;
+            if hosts.contains(&leads) {
+                return Ok(());
+            }
+            self.cluster.restart_server(leads, &[]).await?;
+            self.until_voters(asked, 4).await?;
+        }
+        bail!("none of {hosts:?} has become the leader")
+    }
+
     async fn lose_zone(&mut self, sampler: &QemuSampler, report: &mut Report) -> Result<()> {
         let note = |step: &str| eprintln!("{step}: {} VMs were frozen so far", sampler.stopped_qemus().len());
         let voters = self.until_voters(0, 4).await?;
@@ -281,7 +293,7 @@ impl Fleet<'_> {
             .rfind(|host| !hosts.contains(host))
             .context("no other zone")?;
         (report.zone_hosts, report.zone_voters) = (hosts.len(), count(&zone));
-        report.zone_had_leader = hosts.contains(&leader(self.cluster, asked).await?);
+        self.make_leader_one_of(&hosts, asked).await?;
         let (began, seconds) = self.fail(&hosts, asked).await?;
         report.zone_failover_s = seconds;
         note("the zone has failed over");
