@@ -9,7 +9,7 @@ use plasmavmc_tests::failover::leader;
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
 use tokio::time::sleep;
 
-use super::failover::hung_store::{HungStore, begin_write, on_three_members};
+use super::failover::hung_store::{on_three_members, stall};
 use super::failover::{on_three_hosts, vm_on};
 use crate::cluster::SOON;
 
@@ -44,14 +44,6 @@ async fn until_never_frozen(cluster: &NamespaceCluster, vms: &[Vm]) -> Result<()
     let was_frozen = logs.contains("freezing the VM") || logs.contains("frozen by the guard");
     ensure!(!was_frozen, "a VM was frozen");
     Ok(())
-}
-
-/// A write waits meanwhile, because an idle store does not touch its disk.
-fn stall(cluster: &NamespaceCluster, hosts: &[usize]) -> Result<Vec<HungStore>> {
-    let hung = hosts.iter().map(|host| HungStore::on(cluster, *host));
-    let hung = hung.collect::<Result<_>>()?;
-    begin_write(cluster, hosts[0])?;
-    Ok(hung)
 }
 
 #[test]
@@ -90,7 +82,22 @@ fn after_a_reboot_of_the_switch_a_late_host_keeps_its_vms() {
 }
 
 mod slow {
+    use plasmavmc_tests::webhook::Receiver;
+
     use super::*;
+
+    #[test]
+    fn disks_that_all_hang_for_good_send_an_alert_and_cost_no_vm() {
+        on_three_members(&[], |cluster| async move {
+            let vms = a_vm_on_each_host(&cluster).await?;
+            let receiver = Receiver::start(&cluster).await?;
+            let hung = stall(&cluster, &[0, 1, 2])?;
+            let expected = [("host h1".to_owned(), "their disks hang")];
+            receiver.expect(&expected, Duration::from_secs(90)).await?;
+            drop(hung);
+            until_never_frozen(&cluster, &vms).await
+        });
+    }
 
     #[test]
     fn twenty_silences_of_the_switch_for_two_seconds_freeze_no_vm() {

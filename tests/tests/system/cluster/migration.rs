@@ -104,7 +104,23 @@ fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
 }
 
 mod slow {
+    use std::time::Duration;
+
     use super::*;
+    use crate::cluster::failover::hung_store::{give_stores_own_disks, stall};
+
+    /// Returns the id of the operation, once it sends memory.
+    async fn start_slow_migration(cluster: &NamespaceCluster, vm: &Vm, to: usize) -> Result<String> {
+        let client = cluster.client(0)?;
+        let operation = start_migration(&client, &vm.id, cluster.host_name(to), 1).await?;
+        until("progress", SETTLE_TIMEOUT, async || {
+            let seen = client.operation(&operation.id).await?;
+            ensure!(seen.step.contains("MiB sent"), "{seen:?}");
+            Ok(())
+        })
+        .await?;
+        Ok(operation.id)
+    }
 
     #[test]
     fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
@@ -231,17 +247,7 @@ mod slow {
             let mut guest = Guest::start(cluster, 0, DiskLocation::Local, 256).await?;
             let (vm, name) = (guest.vm.clone(), guest.vm.name.clone());
             let to = (cluster.host_index(&vm.host)? + 1) % HOSTS;
-            let slowly = async || {
-                let operation = start_migration(&client, &vm.id, cluster.host_name(to), 1).await?;
-                until("progress", SETTLE_TIMEOUT, async || {
-                    let seen = client.operation(&operation.id).await?;
-                    ensure!(seen.step.contains("MiB sent"), "{seen:?}");
-                    Ok(())
-                })
-                .await?;
-                anyhow::Ok(operation.id)
-            };
-            let id = slowly().await?;
+            let id = start_slow_migration(cluster, &vm, to).await?;
             for line in [format!("vm migrate {name}"), format!("vm pause {name}")] {
                 typed(cluster, &line, false, "in progress").await?;
             }
@@ -262,7 +268,7 @@ mod slow {
             guest.until_no_leftovers(cluster).await?;
             ensure!(guest.vm.pid == vm.pid, "{:?}", guest.vm);
 
-            let id = slowly().await?;
+            let id = start_slow_migration(cluster, &vm, to).await?;
             client.stop_vm(&vm.id, true).await?;
             ensure!(client.until_operation_ends(&id, SETTLE_TIMEOUT).await?.state() == operation::State::Failed);
             until("both QEMUs to end", SETTLE_TIMEOUT, async || {
@@ -275,6 +281,29 @@ mod slow {
                 .await
                 .map(drop)
         });
+    }
+
+    /// A guest whose memory has been sent could resume on neither host until the store commits again.
+    #[test]
+    fn a_migration_gives_up_while_the_store_commits_nothing() -> Result<()> {
+        let cluster = NamespaceCluster::build_for_migrations(HOSTS)?;
+        give_stores_own_disks(&cluster)?;
+        cluster.run(async || {
+            form_cluster(&cluster).await?;
+            let client = cluster.client(0)?;
+            let mut guest = Guest::start(&cluster, 0, DiskLocation::Local, 256).await?;
+            let vm = guest.vm.clone();
+            let to = (cluster.host_index(&vm.host)? + 1) % HOSTS;
+            let migration = start_slow_migration(&cluster, &vm, to).await?;
+            let hung = stall(&cluster, &[0, 1, 2])?;
+            tokio::time::sleep(Duration::from_secs(8)).await;
+            drop(hung);
+            let ended = client.until_operation_ends(&migration, SETTLE_TIMEOUT).await?;
+            ensure!(ended.state() == operation::State::Failed, "{ended:?}");
+            guest.until_healthy(&cluster).await?;
+            ensure!(guest.vm.pid == vm.pid, "{:?}", guest.vm);
+            guest.check_intact().await
+        })
     }
 
     #[test]

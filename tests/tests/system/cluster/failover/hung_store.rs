@@ -37,6 +37,21 @@ pub fn begin_write(cluster: &NamespaceCluster, through: usize) -> Result<()> {
     Ok(())
 }
 
+/// A write waits meanwhile, because an idle store does not touch its disk.
+pub fn stall(cluster: &NamespaceCluster, hosts: &[usize]) -> Result<Vec<HungStore>> {
+    let hung = hosts.iter().map(|host| HungStore::on(cluster, *host));
+    let hung = hung.collect::<Result<_>>()?;
+    begin_write(cluster, hosts[0])?;
+    Ok(hung)
+}
+
+pub fn give_stores_own_disks(cluster: &NamespaceCluster) -> Result<()> {
+    for (index, host) in cluster.lab().hosts().iter().enumerate() {
+        host.make_volatile(&cluster.server_dir(index).join("chainfire"), 2 << 30)?;
+    }
+    Ok(())
+}
+
 /// Three members, each with its store on a file system of its own. The last one joins with these arguments.
 pub fn on_three_members<F: Future<Output = Result<()>>>(
     last: &[&str],
@@ -44,9 +59,7 @@ pub fn on_three_members<F: Future<Output = Result<()>>>(
 ) {
     let build = || {
         let cluster = NamespaceCluster::build(3)?;
-        for (index, host) in cluster.lab().hosts().iter().enumerate() {
-            host.make_volatile(&cluster.server_dir(index).join("chainfire"), 2 << 30)?;
-        }
+        give_stores_own_disks(&cluster)?;
         Ok(cluster)
     };
     with_watched_cluster(build(), last, |cluster, _| test(cluster));
