@@ -91,9 +91,22 @@ fn has_had_time(silent_for_ms: u64, reports: &VoterReports) -> bool {
     let Some(gapless_ms) = reports.gapless_for_ms else {
         return false;
     };
+    gapless_ms >= time_after_gap_ms(silent_for_ms, gapless_ms, reports)
+}
+
+fn time_after_gap_ms(silent_for_ms: u64, gapless_ms: u64, reports: &VoterReports) -> u64 {
     // The gap may have been the leader's alone, and the host was heard by others meanwhile.
     let silent_in_gap_ms = silent_for_ms.saturating_sub(gapless_ms).min(reports.last_gap_ms);
-    gapless_ms >= silent_in_gap_ms.clamp(MIN_GAPLESS_MS, MAX_LATE_MS)
+    silent_in_gap_ms.clamp(MIN_GAPLESS_MS, MAX_LATE_MS)
+}
+
+/// For how much longer a host is waited for that has not been heard since a long gap. `None`: it is not.
+pub fn late_wait_left_ms(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> Option<u64> {
+    let reports = &heartbeat_ages.voters;
+    let silent_for_ms = ending::report_on(id, view.hosts.get(&id)?, reports)?.silent_ms?;
+    let gapless_ms = reports.gapless_for_ms?;
+    let given_ms = time_after_gap_ms(silent_for_ms, gapless_ms, reports);
+    (given_ms > MIN_GAPLESS_MS.max(gapless_ms)).then(|| given_ms - gapless_ms)
 }
 
 fn recent_fence_count(view: &ClusterView, now_ms: u64) -> usize {

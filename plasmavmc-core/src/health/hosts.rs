@@ -5,6 +5,7 @@ use plasmavmc_types::{HostId, HostInfo};
 use super::probes::MAX_CLOCK_SKEW_MS;
 use super::{Probes, is_open};
 use crate::failover::history;
+use crate::failover::liveness::late_wait_left_ms;
 use crate::failover::protection::{parse_replication_warning, planned_absence, replica_gap};
 use crate::operations::shutdown::pending_reboot;
 use crate::problem::{BySubject, Cause, Goal, Kind, LONG_DELAY_MS, Problem, SHORT_DELAY_MS, Subject};
@@ -96,6 +97,13 @@ fn absence(
             Problem::new(Kind::NeedsPerson, Cause::HostRefused, text)
         }
         _ if is_in_cluster_shutdown(view, heartbeat_ages, id) => return None,
+        (HostState::Silent, None) if let Some(left_ms) = late_wait_left_ms(view, heartbeat_ages, id) => {
+            let text = format!(
+                "host {name} is not back since the network was down. Its HA VMs fail over unless it is within {} s",
+                left_ms.div_ceil(1000)
+            );
+            Problem::new(Kind::Healing, Cause::HostOffline, text).since(since_ms)
+        }
         (HostState::Alive, _) if planned.is_none() && heartbeat_ages.is_late(id, &view.timings()) => {
             // The delay of the alert begins when the host counts as silent.
             let problem = Problem::new(Kind::Healing, Cause::HostOffline, offline);

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HaPolicy, HostId, ObservedState, PauseCause, QemuExit, VmId, VmState, VmStatus};
 
+use crate::failover::liveness::late_wait_left_ms;
 use crate::failover::protection::{planned_absence, sync_problem, would_fail_over};
 use crate::plan::{self, StartPlan};
 use crate::problem::{Cause, Kind, LONG_DELAY_MS, Problem, RETRY_DELAY_MS};
@@ -145,7 +146,7 @@ impl Difference<'_> {
             return problem;
         }
         match (self.plan, absent, status) {
-            (Some(StartPlan::Moves), ..) if absent.is_some() => failing_over(),
+            (Some(StartPlan::Moves), Some(host), _) => self.failing_over(host),
             (Some(StartPlan::Moves), ..) => in_progress("is about to start"),
             (Some(StartPlan::Waits(why)), ..) => self.controller_wait(why, absent),
             (None, Some(host), _) if !has_failed => self.absent_host(host),
@@ -214,13 +215,20 @@ impl Difference<'_> {
         }
     }
 
+    fn failing_over(&self, from: HostId) -> Problem {
+        if late_wait_left_ms(self.view, self.heartbeat_ages, from).is_some() {
+            return in_progress(&format!("waits for its host {} to be back", self.shown.host_name));
+        }
+        in_progress("is about to restart on another host")
+    }
+
     fn absent_host(&self, host: HostId) -> Problem {
         let name = &self.shown.host_name;
         let problem = if !self.vm.is_desired_on() {
             let text = format!("cannot be stopped, because its host {name} is offline");
             Problem::new(Kind::NeedsPerson, Cause::HostOffline, text)
         } else if would_fail_over(self.view, self.id) || self.vm.current_status().is_none() {
-            failing_over()
+            self.failing_over(host)
         } else {
             let text = format!("is not protected, and will stay down until {name} is back");
             Problem::new(Kind::NeedsPerson, Cause::HostOffline, text)
@@ -272,10 +280,6 @@ impl Difference<'_> {
             },
         }
     }
-}
-
-fn failing_over() -> Problem {
-    in_progress("is about to restart on another host")
 }
 
 fn in_progress(text: &str) -> Problem {

@@ -660,3 +660,21 @@ fn an_operation_that_stops_in_the_middle_of_a_transfer_is_an_alert() {
     );
     assert_eq!(alerts(OperationState::Cancelled, 8, STALLED_AFTER_MS), [""; 0]);
 }
+
+#[test]
+fn the_wait_for_a_host_that_is_late_after_a_gap_is_told() {
+    let after_gap = |gapless_ms: u64| {
+        let mut cluster = protected().with_silent_host(1, 20_000 + gapless_ms);
+        cluster.heard.voters.last_gap_ms = 20_000;
+        cluster.heard.voters.gapless_for_ms = Some(gapless_ms);
+        texts(&cluster, &Probes::default()).join("\n")
+    };
+    let waiting = after_gap(5000);
+    assert!(waiting.contains("fail over unless it is within 15 s"), "{waiting}");
+    assert!(waiting.contains("waits for its host"), "{waiting}");
+    let over = after_gap(20_000);
+    assert!(
+        over.contains("is offline") && over.contains("about to restart"),
+        "{over}"
+    );
+}
