@@ -56,6 +56,8 @@ pub struct VoterReports {
     pub last_gap_ms: u64,
     /// By the cluster address of each voter, whether it has answered lately. The leader also asks the learners.
     pub answering: BTreeMap<String, bool>,
+    /// The store commits for the others, while this server waits for it.
+    pub is_left_behind: bool,
     /// All later revisions were committed while this server ran. `None`: it has not caught up with the store yet.
     pub since_revision: Option<u64>,
 }

@@ -42,7 +42,7 @@ const reportedHosts = signal<Host[]>([]);
 export const hosts = computed(() =>
   reportedHosts.value.map((host): Host => {
     // Without a quorum no host has a lease, so only a call to a host says whether it is there.
-    if (status.value?.hasQuorum === false && !status.value.isStoreSlow) {
+    if (status.value?.isOutOfTouch || (status.value?.hasQuorum === false && !status.value.isStoreSlow)) {
       const isThere = status.value.members.some(({ name, isReachable }) => name === host.name && isReachable);
       if (isThere && host.state === Host_State.WITNESS) return host;
       return { ...host, state: isThere ? Host_State.STATE_UNSPECIFIED : Host_State.SILENT };

@@ -367,6 +367,7 @@ impl Leases {
             gapless_for_ms: self.answers.gapless_for_ms(facts, now_ms),
             last_gap_ms: self.answers.last_gap_ms,
             answering: answering.collect(),
+            is_left_behind: self.stall.is_left_behind(&facts.timings, now_ms),
             since_revision: self.voter.first_read.filter(|read| facts.revision >= *read),
         }
     }

@@ -58,6 +58,11 @@ impl Stall {
         waits.any(|since_ms| now_ms >= since_ms + probe_interval_ms(timings))
     }
 
+    /// Whether the store has committed for a while without this host.
+    pub fn is_left_behind(&self, timings: &Timings, now_ms: u64) -> bool {
+        self.is_waiting(timings, now_ms) && self.lasted_ms >= probe_interval_ms(timings)
+    }
+
     pub fn has_lasted_too_long(&self, timings: &Timings, now_ms: u64) -> bool {
         self.is_waiting(timings, now_ms) && self.lasted_ms >= MAX_STALL_MS.max(timings.failover_after_ms)
     }

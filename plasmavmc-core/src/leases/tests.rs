@@ -447,8 +447,11 @@ fn a_host_whose_view_stands_still_falls_silent_only_while_the_store_commits() {
     net.pass(120_000);
     assert!(net.left_ms(1) > 0);
     assert!(net.status(2).has_waiting_host);
+    let is_left_behind = |net: &Net| net.servers[0].reports(net.now_ms).is_left_behind;
+    assert!(!is_left_behind(&net));
 
     commit_for(&mut net, 26);
+    assert!(is_left_behind(&net));
     assert!(net.left_ms(1) >= 3000 && !net.status(1).is_stalled);
     commit_for(&mut net, 8);
     assert!(net.left_ms(1) == 0 && net.status(1).is_stalled);

@@ -10,6 +10,8 @@ use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups;
 use plasmavmc_core::failover::protection;
 use plasmavmc_core::failover::protection::{FaultTolerance, Voter};
+use plasmavmc_core::health::NOT_FOLLOWING;
+use plasmavmc_core::quorum::VoterReports;
 use plasmavmc_core::versions;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView};
 use plasmavmc_core::vms::visible;
@@ -35,16 +37,18 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     );
     let store = raft_status(local_member).await?;
     let witnesses = backend.cache.read(reachability::witness_addresses);
+    let isolation = backend.read_with_heartbeats(|_, ages| Isolation::of(&ages.voters, &store, has_quorum));
+    let knows_hosts = has_quorum && isolation.is_none();
     // Witnesses have no leases, and without a quorum no host has one.
     let mut probed: Vec<_> = store.members.iter().map(|member| member.address.clone()).collect();
-    probed.retain(|address| !has_quorum || witnesses.contains(address));
+    probed.retain(|address| !knows_hosts || witnesses.contains(address));
     let answering = reachability::reachable_members(&local_member.node, &probed).await;
     let commit_latency_ms = local_member.commits.median_ms();
     let refusing = local_member.health.refusing_members();
     let mut status = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let mut status = status_from_view(view, heartbeat_ages);
-        status.is_store_slow =
-            !(has_quorum && is_committing) && heartbeat_ages.voters.are_leases_granted(&view.timings());
+        let is_waiting = !(has_quorum && is_committing) && isolation.is_none();
+        status.is_store_slow = is_waiting && heartbeat_ages.voters.are_leases_granted(&view.timings());
         status.members = members(view, heartbeat_ages, &store);
         for member in &mut status.members {
             member.is_witness = witnesses.contains(&member.address);
@@ -71,16 +75,21 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
         }
         status
     });
-    if has_quorum {
+    if knows_hosts {
         status.problems = problems(local_member, scope, &status.members);
     }
     status.cluster_id = store.cluster_id;
     status.term = store.term;
     status.has_quorum = has_quorum;
-    status.tolerance.take_if(|_| !has_quorum);
+    status.is_out_of_touch = isolation.is_some();
+    status.tolerance.take_if(|_| !knows_hosts);
+    status.leases.retain(|_| isolation.is_none());
     status.version = env!("CARGO_PKG_VERSION").to_owned();
     status.commit_latency_ms = commit_latency_ms;
-    let mut warnings = store_warnings(&status, &store.problem, &store.repaired);
+    let mut warnings = match isolation {
+        Some(isolation) => vec![isolation.warning(&status.answered_by, &store.problem)],
+        None => store_warnings(&status, &store.problem, &store.repaired),
+    };
     let full_disk = local_member.commits.disk_full_error();
     warnings.extend(full_disk.map(|error| format!("changes are blocked: {error}")));
     warnings.extend(rotate::old_key_warning(local_member).await);
@@ -95,6 +104,38 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     }));
     status.warnings = warnings;
     Ok(status)
+}
+
+/// Why this host cannot tell how the others are, although the cluster works.
+#[derive(Debug, Clone, Copy)]
+enum Isolation {
+    LeftBehind,
+    /// The store reaches a quorum by TCP, and the leases reach none by UDP.
+    NoAnswers,
+}
+
+impl Isolation {
+    fn of(reports: &VoterReports, store: &chainfire::proto::StatusResponse, has_quorum: bool) -> Option<Self> {
+        if reports.is_left_behind {
+            return Some(Self::LeftBehind);
+        }
+        let voters = || store.members.iter().filter(|member| member.voter);
+        let silent = voters().filter(|voter| reports.is_silent_member(&voter.address));
+        let are_most_silent = silent.count() * 2 > voters().count();
+        (has_quorum && are_most_silent).then_some(Self::NoAnswers)
+    }
+
+    fn warning(self, host: &str, store_problem: &str) -> String {
+        let why = match self {
+            Self::LeftBehind if store_problem.is_empty() => NOT_FOLLOWING,
+            Self::LeftBehind => store_problem,
+            Self::NoAnswers => "the voters do not answer its UDP packets. Allow the cluster port for UDP as for TCP",
+        };
+        format!(
+            "host {host} is out of touch with the others: {why}. It loses its HA VMs if this lasts. Ask another host \
+             about the cluster"
+        )
+    }
 }
 
 async fn confirm_quorum(backend: &Backend) -> bool {
@@ -283,10 +324,10 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     if status.is_store_slow {
         let on_this_host = match problem {
             "" => String::new(),
-            problem => format!(" (on this host: {problem})"),
+            problem => format!(" (on host {}: {problem})", status.answered_by),
         };
         warnings.push(format!(
-            "the store is slow: changes wait, and your VMs run on. If this lasts, check the disks of the voters, and \
+            "the store is slow: changes wait, your VMs run on. If this lasts, check the disks of the voters, and \
              that they reach each other's cluster port by TCP{on_this_host}"
         ));
     } else if !status.has_quorum {

@@ -27,6 +27,13 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
         }
     };
     findings.push(match status.has_quorum {
+        _ if status.is_out_of_touch => {
+            let message = format!(
+                "host {} answers, but cannot tell how the others are",
+                status.answered_by
+            );
+            Finding::bad("cluster", message).with_remedy("mend what its warning names, or ask another: --server HOST")
+        }
         true => Finding::good("cluster", format!("has quorum, leader: {}", status.leader)),
         false if status.is_store_slow => Finding::note("cluster", "a majority of the voters is in contact"),
         false => Finding::bad("cluster", "no quorum: changes are not possible")
@@ -116,9 +123,9 @@ async fn check_port(check: &str, address: &str) -> Finding {
             Finding::good(check, format!("{address} is reachable ({ms:.1} ms)"))
         }
         Ok(Err(error)) => Finding::bad(check, format!("{address}: {error}"))
-            .with_remedy("check that the server is running and that no firewall blocks the port"),
+            .with_remedy("check that the server is running and that no firewall blocks this TCP port"),
         Err(_) => Finding::bad(check, format!("{address} did not respond"))
-            .with_remedy("check that the host is powered on and that no firewall blocks the port"),
+            .with_remedy("check that the host is powered on and that no firewall blocks this TCP port"),
     }
 }
 

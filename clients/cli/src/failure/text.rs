@@ -204,6 +204,9 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
     {
         remedies.push("check that the server is running on that host: systemctl status plasmavmc-server".to_owned());
         let is_local = |tried: &FailedAttempt| tried.server.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
+        if tried.len() > 1 && !tried.iter().any(is_local) {
+            remedies.push("check the network between this machine and the hosts".to_owned());
+        }
         let elsewhere = match tried.iter().all(is_local) {
             true => "or log in to a remote cluster: plasmavmc login INVITATION",
             false => "or use another server: --server HOST:PORT or PLASMAVMC_SERVER (comma-separated)",

@@ -12,7 +12,9 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     let mut detail = DetailView::default();
     detail.add_line("failover", failover_text(status));
     detail.add_line("cluster", &status.cluster_id);
-    let quorum = if status.is_store_slow {
+    let quorum = if status.is_out_of_touch {
+        "yes, but the host that answers is out of touch: see the warning"
+    } else if status.is_store_slow {
         "yes, but the store is slow: changes wait, your VMs run on"
     } else if status.has_quorum {
         "yes"
@@ -27,6 +29,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     detail.add_line("quorum", quorum).add_line("leader", leader);
     // Without a quorum, no heartbeats arrive, and a server that has just started knows nothing yet.
     let counted = |count: u32, all: u32, word: &str| match (status.has_quorum || status.is_store_slow, all) {
+        _ if status.is_out_of_touch => format!("unknown on this host; last known total: {all}"),
         (true, _) => format!("{count} of {all} {word}"),
         (false, 0) => "unknown without a quorum".to_owned(),
         (false, _) => format!("unknown without a quorum; last known total: {all}"),
@@ -68,6 +71,8 @@ fn failover_text(status: &ClusterStatus) -> String {
     let tolerance = status.tolerance.clone().unwrap_or_default();
     let waiting = &tolerance.vms;
     let answer = match waiting.len() {
+        _ if status.is_out_of_touch => "unknown on this host".to_owned(),
+        _ if status.is_store_slow => "a failover would wait for the store".to_owned(),
         _ if tolerance.verdict() == Verdict::Tolerant => "yes".to_owned(),
         0 if tolerance.verdict() == Verdict::TooFewVoters => {
             "not yet, that takes 3 hosts, or 2 and a witness".to_owned()

@@ -255,6 +255,7 @@ fn a_cluster_of_two() -> ClusterStatus {
     };
     ClusterStatus {
         is_store_slow: false,
+        is_out_of_touch: false,
         feature_level: 1,
         hosts_feature_level: 1,
         previous_version: String::new(),

@@ -76,6 +76,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
   const exposed = wanted.filter((vm) => !wouldFailOver(vm));
   const counts = { good: wanted.length - exposed.length, all: wanted.length };
   const addHost: Summary['remedy'] = isAdmin.value && ['Add a host', inviteHost];
+  if (status.isOutOfTouch) return { ...counts, tone: 'warn', text: 'Unknown on this host' };
   if (status.isStoreSlow) return { ...counts, tone: 'warn', text: 'A failover would wait for the store' };
   if (!status.hasQuorum) return { ...counts, tone: 'bad', text: 'No failover without a majority' };
   switch (tolerance?.verdict) {

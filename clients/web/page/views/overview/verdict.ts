@@ -65,6 +65,10 @@ function risks({ problems }: ClusterStatus): string[] {
 }
 
 export function verdict(status: ClusterStatus, all: Vm[]): Verdict {
+  if (status.isOutOfTouch) {
+    const text = `Host ${status.answeredBy} cannot tell how the cluster is. Open this page on another host.`;
+    return { text, advice: sentence(status.warnings[0] ?? ''), tone: 'bad' };
+  }
   if (status.isStoreSlow) return STORE_IS_SLOW;
   if (!status.hasQuorum) return withoutQuorum(status, all);
   const { hosts, explained } = splitProblems(status);

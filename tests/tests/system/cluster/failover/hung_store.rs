@@ -168,6 +168,9 @@ mod slow {
             let name = cluster.host_name(victim);
             let beginning = format!("host {name} is running, but cannot manage VMs: {DISK_HANGS}");
             until_problem(&cluster, leads, &beginning).await?;
+            let own = cluster.client(victim)?.status().await?;
+            ensure!(own.is_out_of_touch && !own.is_store_slow, "{own:?}");
+            ensure!(own.warnings[0].contains(DISK_HANGS), "{own:?}");
             drop(hung);
             cluster.until_formed(victim, 3).await?;
             until("the old QEMU to be killed", SOON, async || {

@@ -198,7 +198,11 @@ soon says 'replica on host h2 cannot sync: cannot connect to TCP port 61... of 1
                 ensure!(seen.host != vm.host && seen.pid != 0, "{seen:?}");
                 Ok(())
             })
-            .await
+            .await?;
+            let own = cluster.client(leads)?.status().await?;
+            ensure!(own.is_out_of_touch && own.warnings[0].contains("UDP"), "{own:?}");
+            ensure!(own.problems.is_empty(), "it blames the others: {own:?}");
+            Ok(())
         })
     }
 
