@@ -98,11 +98,7 @@ fn absence(
         }
         _ if is_in_cluster_shutdown(view, heartbeat_ages, id) => return None,
         (HostState::Silent, None) if let Some(left_ms) = late_wait_left_ms(view, heartbeat_ages, id) => {
-            let text = format!(
-                "host {name} is not back since the network was down. Its HA VMs fail over unless it is within {} s",
-                left_ms.div_ceil(1000)
-            );
-            Problem::new(Kind::Healing, Cause::HostOffline, text).since(since_ms)
+            late_after_gap(&name, left_ms).since(since_ms)
         }
         (HostState::Alive, _) if planned.is_none() && heartbeat_ages.is_late(id, &view.timings()) => {
             // The delay of the alert begins when the host counts as silent.
@@ -130,6 +126,14 @@ fn absence(
         }
     };
     Some(problem)
+}
+
+fn late_after_gap(name: &str, left_ms: u64) -> Problem {
+    let left_s = left_ms.div_ceil(1000);
+    let text = format!(
+        "host {name} is not back since the network was down. Its HA VMs fail over unless it is within {left_s} s"
+    );
+    Problem::new(Kind::Healing, Cause::HostOffline, text)
 }
 
 /// A sentence about the VMs that have left a host, if any have.

@@ -90,11 +90,18 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
         Some(isolation) => vec![isolation.warning(&status.answered_by, &store.problem)],
         None => store_warnings(&status, &store.problem, &store.repaired),
     };
+    warnings.extend(server_warnings(local_member, scope).await);
+    warnings.append(&mut status.warnings);
+    status.warnings = warnings;
+    Ok(status)
+}
+
+async fn server_warnings(local_member: &Member, scope: &Scope) -> Vec<String> {
+    let mut warnings = Vec::new();
     let full_disk = local_member.commits.disk_full_error();
     warnings.extend(full_disk.map(|error| format!("changes are blocked: {error}")));
     warnings.extend(rotate::old_key_warning(local_member).await);
-    warnings.append(&mut status.warnings);
-    let unreadable = backend.cache.unreadable_entries();
+    let unreadable = local_member.backend.cache.unreadable_entries();
     let unreadable = unreadable.iter().filter(|_| !scope.is_limited());
     warnings.extend(unreadable.map(|value| {
         format!(
@@ -102,8 +109,7 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
             value.key, value.problem
         )
     }));
-    status.warnings = warnings;
-    Ok(status)
+    warnings
 }
 
 /// Why this host cannot tell how the others are, although the cluster works.

@@ -114,16 +114,7 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
             && broken.map_or(seed % 2 == 1, Break::affects_operations),
     };
     if profile == FaultProfile::Replicas {
-        setup.interrupt_percent = [0, 1, 3, 6][rng.index(4)];
-        setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
-        setup.guards_hang = rng.percent_chance(10);
-        // A guest that goes on soon overwrites what it has copied up.
-        if broken == Some(Break::NoSealAfterRepair) {
-            setup.guests_idle_from_ms = HEAL_AT_MS;
-        }
-        if broken == Some(Break::IdleReplica) {
-            setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS / 2));
-        }
+        draw_replica_settings(&mut setup, broken, &mut rng);
     }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
@@ -168,6 +159,19 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     fences::add(&mut setup, profile, broken, &mut events);
     events.push((HEAL_AT_MS, ExternalEvent::Heal));
     (setup, events)
+}
+
+fn draw_replica_settings(setup: &mut SimSetup, broken: Option<Break>, rng: &mut Rng) {
+    setup.interrupt_percent = [0, 1, 3, 6][rng.index(4)];
+    setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
+    setup.guards_hang = rng.percent_chance(10);
+    // A guest that goes on soon overwrites what it has copied up.
+    if broken == Some(Break::NoSealAfterRepair) {
+        setup.guests_idle_from_ms = HEAL_AT_MS;
+    }
+    if broken == Some(Break::IdleReplica) {
+        setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS / 2));
+    }
 }
 
 /// Half of the seeds follow a plot.
