@@ -270,14 +270,17 @@ impl Fleet<'_> {
         .await
     }
 
-    /// Restarts the server of each leader until one of these hosts is elected.
+    /// Holds up the server of each leader, for less than its lease, until one of these hosts is elected.
     async fn make_leader_one_of(&self, hosts: &[usize], asked: usize) -> Result<()> {
         for _ in 0..20 {
             let leads = leader(self.cluster, asked).await?;
             if hosts.contains(&leads) {
                 return Ok(());
             }
-            self.cluster.restart_server(leads, &[]).await?;
+            let server = self.cluster.server(leads).context("the leader has no server")?;
+            server.pause();
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+            server.resume();
             self.until_voters(asked, 4).await?;
         }
         bail!("none of {hosts:?} has become the leader")
