@@ -16,6 +16,8 @@ pub struct Request {
     pub to: MemberId,
     pub sent: Sent,
     pub renewal: Option<Renewal>,
+    /// A failover waits for the reports to the leader, so it gets them each time.
+    pub is_from_leader: bool,
 }
 
 /// Which process has sent a request, and when. The answer repeats it, so that an old answer says nothing new.

@@ -44,6 +44,10 @@ use voter::Voter;
 
 /// The pause before the voters are asked again, if no quorum has answered.
 const RETRY_MS: u64 = 100;
+/// A voter that answers late gets the retries of all hosts, and answers later still. So many hosts pause longer.
+const RETRY_MS_PER_HOST: u64 = 5;
+/// A lease still outlasts a silence of two seconds.
+const MAX_RETRY_MS: u64 = 250;
 
 /// This server's member of the store, and the last set of voters in its log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -94,6 +98,8 @@ pub struct Leases {
     /// When all voters were last asked. `None`: there is a reason to ask them now.
     asked_ms: Option<u64>,
     learners_asked_ms: u64,
+    /// When this voter has last sent its reports to each host.
+    reported_ms: BTreeMap<HostId, u64>,
 }
 
 impl Leases {
@@ -113,6 +119,7 @@ impl Leases {
             stall: Stall::default(),
             asked_ms: None,
             learners_asked_ms: 0,
+            reported_ms: BTreeMap::new(),
         }
     }
 
@@ -194,7 +201,8 @@ impl Leases {
             Some(holder) if self.terms_to_ask(now_ms).is_some() => holder.renewal_due_ms(heartbeat_ms),
             _ => self.answers.quorum_ms.map(|at_ms| at_ms + heartbeat_ms),
         };
-        let regular_ms = regular_ms.unwrap_or(0).max(asked_ms + RETRY_MS);
+        let retry_ms = (RETRY_MS_PER_HOST * self.facts.sessions.len() as u64).clamp(RETRY_MS, MAX_RETRY_MS);
+        let regular_ms = regular_ms.unwrap_or(0).max(asked_ms + retry_ms);
         // What is known of another host has to be renewed before that host seems late.
         let sessions = self.facts.sessions.keys();
         let Some(oldest_ms) = sessions.map(|host| self.heard_at_ms(*host).unwrap_or(0)).min() else {
@@ -244,6 +252,7 @@ impl Leases {
                 at_ms: now_ms,
             },
             renewal: None,
+            is_from_leader: self.is_leader,
         }
     }
 
@@ -288,9 +297,10 @@ impl Leases {
         };
         // Such a request is about to be repeated, and nobody counts the reports of a learner.
         let votes = self.membership.voters.members().contains(&self.membership.own);
-        if verdict == Verdict::WrongTicket || !votes {
+        if verdict == Verdict::WrongTicket || !votes || !self.are_reports_due(request, now_ms) {
             return vec![answer];
         }
+        self.reported_ms.insert(request.from, now_ms);
         let reports = self.voter.reports(&self.facts, now_ms);
         if reports.is_empty() {
             return vec![answer];
@@ -300,6 +310,16 @@ impl Leases {
             ..answer.clone()
         };
         reports.chunks(MAX_REPORTS_PER_ANSWER).map(part).collect()
+    }
+
+    /// In a large cluster the reports are most of a voter's work, so a retry does not get them again.
+    fn are_reports_due(&self, request: &Request, now_ms: u64) -> bool {
+        if request.is_from_leader || self.facts.sessions.len() <= MAX_REPORTS_PER_ANSWER {
+            return true;
+        }
+        let pause_ms = self.facts.timings.heartbeat_ms * 2 / 5;
+        let reported_ms = self.reported_ms.get(&request.from);
+        reported_ms.is_none_or(|at_ms| now_ms >= at_ms + pause_ms)
     }
 
     /// Returns a request that is to be sent at once.

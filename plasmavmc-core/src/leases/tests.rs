@@ -421,6 +421,32 @@ fn a_heartbeat_that_becomes_longer_than_the_lease_lets_none_run_out() {
 }
 
 #[test]
+fn the_retries_of_a_large_cluster_cost_a_voter_little() {
+    let mut net = Net::new();
+    let session = net.facts.sessions[&host(1)];
+    net.commit(&[1, 2, 3], |facts| {
+        facts.sessions.extend((4..=50).map(|number| (host(number), session)));
+    });
+    net.isolate(1);
+    net.pass(2000);
+    net.recorded.clear();
+    net.pass(1000);
+    let mut retries = net.recorded.clone();
+    retries.retain(|request| request.to == 2);
+    assert_eq!(retries.len(), 4);
+
+    let mut parts = |late_ms: u64, is_from_leader: bool| {
+        let mut request = retries[0];
+        request.sent.at_ms += late_ms;
+        request.renewal = None;
+        request.is_from_leader = is_from_leader;
+        net.server(2).on_request(&request, request.sent.at_ms).len()
+    };
+    assert_eq!([parts(0, false), parts(250, false), parts(500, false)], [3, 1, 3]);
+    assert_eq!(parts(510, true), 3);
+}
+
+#[test]
 fn without_a_guard_a_host_asks_for_the_time_of_a_lease() {
     let mut net = Net::new();
     let gone_since_ms = Some(net.now_ms);

@@ -42,6 +42,9 @@ pub use port::bind;
 
 /// The pause after a read that has failed.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The reports take time for each host, and change with each datagram. So they are published after a pause that grows
+/// with the cluster. Otherwise they would keep this thread from the renewals.
+const REPORT_PAUSE_MS_PER_HOST: u64 = 2;
 
 /// What the cluster addresses of the members resolve to.
 pub type ResolvedAddresses = BTreeMap<String, Vec<SocketAddr>>;
@@ -107,6 +110,8 @@ impl LeaseService {
             facts: facts.subscribe(),
             known_facts: Arc::default(),
             read: read.subscribe(),
+            next_reports_ms: 0,
+            are_reports_postponed: false,
         };
         task::spawn(deps.stop.clone().run_until_cancelled_owned(lease_loop.run()));
         let follow = async move {
@@ -167,6 +172,8 @@ struct LeaseLoop {
     facts: watch::Receiver<Arc<LeaseFacts>>,
     known_facts: Arc<LeaseFacts>,
     read: watch::Receiver<Option<Read>>,
+    next_reports_ms: u64,
+    are_reports_postponed: bool,
 }
 
 impl LeaseLoop {
@@ -189,7 +196,11 @@ impl LeaseLoop {
     /// Returns when anything has changed or is due, with the datagram if it was one.
     async fn wait(&mut self) -> Option<Received> {
         let now_ms = boottime_ms();
-        let left = Duration::from_millis(self.leases.due_ms(now_ms).saturating_sub(now_ms));
+        let mut due_ms = self.leases.due_ms(now_ms);
+        if self.are_reports_postponed {
+            due_ms = due_ms.min(self.next_reports_ms);
+        }
+        let left = Duration::from_millis(due_ms.saturating_sub(now_ms));
         tokio::select! {
             received = self.port.receive() => return Some(received),
             Ok(()) = self.resolved.changed() => self.follow_members(),
@@ -269,14 +280,18 @@ impl LeaseLoop {
         }
     }
 
-    fn publish(&self) {
+    fn publish(&mut self) {
         if let Some(lease) = self.leases.lease() {
             self.outputs
                 .rights
                 .send_if_modified(|rights| rights.lease.replace(lease) != Some(lease));
         }
         let now_ms = boottime_ms();
-        self.cache.set_voter_reports(self.leases.reports(now_ms));
+        self.are_reports_postponed = now_ms < self.next_reports_ms;
+        if !self.are_reports_postponed {
+            self.cache.set_voter_reports(self.leases.reports(now_ms));
+            self.next_reports_ms = now_ms + REPORT_PAUSE_MS_PER_HOST * self.known_facts.sessions.len() as u64;
+        }
         send_if_changed(&self.outputs.status, self.leases.status(now_ms));
     }
 }

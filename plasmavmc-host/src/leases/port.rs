@@ -235,6 +235,7 @@ mod tests {
                 without_lease_ms: 8,
                 is_waiting: true,
             }),
+            is_from_leader: false,
         })
     }
 
@@ -259,7 +260,7 @@ mod tests {
     fn the_bytes_of_a_request_stay_as_they_are() {
         let mut bytes = vec![FORMAT];
         postcard::to_extend(&request(), &mut bytes).unwrap();
-        let expected = "0100100000000000000000000000000000000102030401050607a01ff02e0801";
+        let expected = "0100100000000000000000000000000000000102030401050607a01ff02e080100";
         assert_eq!(hex::encode(bytes), expected);
     }
 
