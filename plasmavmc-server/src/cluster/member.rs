@@ -181,11 +181,13 @@ impl MemberStarter {
         let node = Node::start(options, Arc::clone(&self.store_metrics), self.raft.clone()).await?;
         let commits = Arc::<CommitLatency>::default();
         let stop = CancellationToken::new();
-        let _control = self.control.enter();
+        // The state of Raft changes with each of its heartbeats. Watchers on other threads would wake those each time.
+        let _raft = self.raft.enter();
         let members = leadership::watch_member_addresses(node.clone(), stop.clone());
         let (published, resolved) = watch::channel(ResolvedAddresses::new());
         let resolving = host_addresses::follow(members, self.host_addresses.clone(), published);
-        task::spawn(stop.clone().run_until_cancelled_owned(resolving));
+        self.control
+            .spawn(task::boxed(stop.clone().run_until_cancelled_owned(resolving)));
         Ok(StartedStore {
             kv: Arc::new(TimedKv::new(Arc::new(node.kv()), Arc::clone(&commits))),
             leadership: leadership::watch_leadership(node.clone(), stop.clone()),
