@@ -170,6 +170,8 @@ fn split_host_port<'a>(rest: &'a str, text: &impl Fn() -> String) -> Result<(&'a
 pub struct ConnectOptions {
     /// The timeout for name resolution, TCP and TLS together.
     pub connect_timeout: Duration,
+    /// How much longer TLS may take. A peer that has accepted the connection is alive, and may only be busy.
+    pub extra_tls_time: Duration,
     /// The interval of keepalive pings on a silent connection.
     pub keepalive_interval: Duration,
     /// How long the peer may take to respond to a ping. After that, every call on the connection fails.
@@ -186,6 +188,7 @@ impl Default for ConnectOptions {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(1),
+            extra_tls_time: Duration::ZERO,
             keepalive_interval: Duration::from_secs(2),
             keepalive_timeout: Duration::from_secs(2),
             tls: None,
@@ -209,24 +212,31 @@ pub fn connect(address: &str, options: &ConnectOptions) -> Result<Channel, Addre
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);
-    let as_member = options.as_member;
+    let (as_member, tcp_timeout) = (options.as_member, options.connect_timeout);
     Ok(match options.tls.clone() {
         None if !as_member => endpoint.tcp_nodelay(true).connect_lazy(),
         None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
             let address = address.clone();
             async move { open_tcp(&address, as_member).await.map(TokioIo::new) }
         })),
-        Some(tls) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-            open_tls(address.clone(), as_member, Arc::clone(&tls))
-        })),
+        Some(tls) => endpoint
+            .connect_timeout(tcp_timeout + options.extra_tls_time)
+            .connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
+                open_tls(address.clone(), as_member, Arc::clone(&tls), tcp_timeout)
+            })),
     })
 }
 
 type ClientTlsStream = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
-async fn open_tls(address: Address, as_member: bool, tls: Arc<ClientConfig>) -> io::Result<ClientTlsStream> {
+async fn open_tls(
+    address: Address,
+    as_member: bool,
+    tls: Arc<ClientConfig>,
+    tcp_timeout: Duration,
+) -> io::Result<ClientTlsStream> {
     let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
-    let stream = open_tcp(&address, as_member).await?;
+    let stream = timeout(tcp_timeout, open_tcp(&address, as_member)).await??;
     Ok(TokioIo::new(TlsConnector::from(tls).connect(name, stream).await?))
 }
 
@@ -432,6 +442,24 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_has_accepted_the_connection_gets_extra_time_for_tls() {
+        let silent = bind("127.0.0.1:0").await.unwrap();
+        let tls = ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty());
+        let options = ConnectOptions {
+            connect_timeout: Duration::from_millis(200),
+            extra_tls_time: Duration::from_millis(300),
+            tls: Some(Arc::new(tls.with_no_client_auth())),
+            ..ConnectOptions::default()
+        };
+        let channel = connect(&silent.local_addr().unwrap().to_string(), &options).unwrap();
+        let mut client = crate::proto::cluster_client::ClusterClient::new(channel);
+        let began = std::time::Instant::now();
+        let answer = timeout(HANDSHAKE_TIMEOUT, client.status(crate::proto::StatusRequest {})).await;
+        assert!(matches!(answer, Ok(Err(_))), "{answer:?}");
+        assert!(began.elapsed() >= Duration::from_millis(500));
+    }
 
     #[tokio::test]
     async fn a_burst_of_connections_waits_for_a_busy_server() {

@@ -26,11 +26,12 @@ use crate::wire;
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// A connection that was opened or has answered within this time is kept even if a call fails: a member that is only
-/// busy gets no faster by a handshake. It is longer than [`CONNECT_TIMEOUT`]: calls with a shorter deadline continue an
-/// attempt to connect that an earlier call began.
+/// A connection that has not answered for this long is replaced, because TCP repeats ever more slowly. One that has not
+/// answered yet is kept: a member that is only busy gets no faster by another handshake.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(600);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A new leader shakes hands with all members at once.
+const EXTRA_TLS_TIME: Duration = Duration::from_secs(3);
 /// Each member writes, and each write goes to each member. So that the messages do not grow with the square of the
 /// members, a learner gets one batch per this time and member. No commit waits for a learner.
 const LEARNER_PACE_PER_MEMBER: Duration = Duration::from_millis(2);
@@ -51,8 +52,7 @@ pub struct PeerPool {
 #[derive(Debug)]
 struct PeerConnection {
     channel: Channel,
-    /// When it was opened, or a call was last answered.
-    worked_at: Instant,
+    answered_at: Option<Instant>,
 }
 
 impl PeerPool {
@@ -69,6 +69,7 @@ impl PeerPool {
             runtime,
             options: ConnectOptions {
                 connect_timeout: CONNECT_TIMEOUT,
+                extra_tls_time: EXTRA_TLS_TIME,
                 tls,
                 as_member,
                 ..ConnectOptions::default()
@@ -87,7 +88,7 @@ impl PeerPool {
             transport::connect(address, &self.options).map_err(|error| Status::unavailable(error.to_string()))?;
         let connection = PeerConnection {
             channel: channel.clone(),
-            worked_at: Instant::now(),
+            answered_at: None,
         };
         connections.insert(address.to_owned(), connection);
         Ok(channel)
@@ -106,7 +107,7 @@ impl PeerPool {
         match unanswered.map(Status::code) {
             None => {
                 if let Some(connection) = self.connections.lock().get_mut(address) {
-                    connection.worked_at = Instant::now();
+                    connection.answered_at = Some(Instant::now());
                 }
             }
             Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown) => self.evict(address),
@@ -117,10 +118,8 @@ impl PeerPool {
 
     fn evict(&self, address: &str) {
         let mut connections = self.connections.lock();
-        if connections
-            .get(address)
-            .is_some_and(|connection| connection.worked_at.elapsed() > RECONNECT_INTERVAL)
-        {
+        let answered_at = connections.get(address).and_then(|connection| connection.answered_at);
+        if answered_at.is_some_and(|at| at.elapsed() > RECONNECT_INTERVAL) {
             connections.remove(address);
         }
     }
@@ -411,6 +410,7 @@ mod tests {
         };
         pool.channel(address).unwrap();
         let late = || Err(Status::deadline_exceeded(""));
+        assert!(is_kept_after(RECONNECT_INTERVAL * 10, late()).await, "it is still new");
         assert!(is_kept_after(RECONNECT_INTERVAL * 10, Ok(())).await);
         assert!(is_kept_after(RECONNECT_INTERVAL / 2, late()).await);
         let no_leader = crate::kv::KvError::NoLeader { reason: String::new() };
