@@ -77,8 +77,8 @@ pub struct LeaseStatus {
     pub has_voters: bool,
     /// The store has not served this host for too long, although it works.
     pub is_stalled: bool,
-    /// This host or another one waits for the store.
-    pub has_waiting_host: bool,
+    /// A host waits for the store, and this one is to show that the store commits.
+    pub must_probe: bool,
 }
 
 /// The part of one server process in the leases of the cluster. All times are from its own clock.
@@ -296,8 +296,7 @@ impl Leases {
             reports: Vec::new(),
         };
         // Such a request is about to be repeated, and nobody counts the reports of a learner.
-        let votes = self.membership.voters.members().contains(&self.membership.own);
-        if verdict == Verdict::WrongTicket || !votes || !self.are_reports_due(request, now_ms) {
+        if verdict == Verdict::WrongTicket || !self.votes() || !self.are_reports_due(request, now_ms) {
             return vec![answer];
         }
         self.reported_ms.insert(request.from, now_ms);
@@ -310,6 +309,10 @@ impl Leases {
             ..answer.clone()
         };
         reports.chunks(MAX_REPORTS_PER_ANSWER).map(part).collect()
+    }
+
+    fn votes(&self) -> bool {
+        self.membership.voters.members().contains(&self.membership.own)
     }
 
     /// In a large cluster the reports are most of a voter's work, so a retry does not get them again.
@@ -354,7 +357,7 @@ impl Leases {
             terms: self.holder.as_ref().and_then(terms_of),
             has_voters: self.answers.gapless_for_ms(&self.facts, now_ms).is_some(),
             is_stalled: self.stall.has_lasted_too_long(&self.facts.timings, now_ms),
-            has_waiting_host: self.answers.has_waiting_host(&self.facts, now_ms),
+            must_probe: self.votes() && self.answers.has_waiting_host(&self.facts, now_ms),
         }
     }
 

@@ -2,8 +2,8 @@
 //! It then starts no VM and reports nothing. So it falls silent, and is fenced like a dead one.
 //!
 //! That restarts its VMs, which a short stall is not worth, and it helps only while the store works for the others. So
-//! only the time counts in which the host waits *and* the store commits. An idle store would not show that, so all hosts
-//! write heartbeats more often while one of them waits.
+//! only the time counts in which the host waits *and* the store commits. An idle store would not show that, so the hosts
+//! that vote write heartbeats more often while any host waits. If all did, a store that is slow would get the most work.
 //!
 //! Must never: fall silent while the store commits nowhere.
 
@@ -12,7 +12,7 @@ use plasmavmc_types::Timings;
 /// A host falls silent when it has waited this long.
 const MAX_STALL_MS: u64 = 30_000;
 
-/// How often hosts write a heartbeat while one of them waits. A wait that is shorter does not count.
+/// How often the voters write a heartbeat while a host waits. A wait that is shorter does not count.
 pub fn probe_interval_ms(timings: &Timings) -> u64 {
     2 * timings.heartbeat_ms
 }

@@ -472,7 +472,7 @@ fn a_host_whose_view_stands_still_falls_silent_only_while_the_store_commits() {
     net.commit(&[2, 3], |_| {});
     net.pass(120_000);
     assert!(net.left_ms(1) > 0);
-    assert!(net.status(2).has_waiting_host);
+    assert!(net.status(2).must_probe);
     let is_left_behind = |net: &Net| net.servers[0].reports(net.now_ms).is_left_behind;
     assert!(!is_left_behind(&net));
 
@@ -486,7 +486,20 @@ fn a_host_whose_view_stands_still_falls_silent_only_while_the_store_commits() {
     assert!(net.left_ms(1) > 0, "no fence can come any more");
     net.commit(&[1, 2, 3], |_| {});
     net.pass(3000);
-    assert!(!net.status(1).is_stalled && !net.status(2).has_waiting_host);
+    assert!(!net.status(1).is_stalled && !net.status(2).must_probe);
+}
+
+#[test]
+fn only_voters_show_a_waiting_host_that_the_store_commits() {
+    let mut net = Net::new();
+    for number in 1..=3 {
+        net.log_voters(number, voters(2, &[2]));
+        net.confirm_read(number);
+    }
+    net.commit(&[2, 3], |_| {});
+    net.pass(10_000);
+    assert!(net.status(2).must_probe);
+    assert!(net.left_ms(3) > 0 && !net.status(3).must_probe);
 }
 
 #[test]

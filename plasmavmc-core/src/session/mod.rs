@@ -346,7 +346,7 @@ impl HostSession {
 
     fn heartbeat_if_due(&mut self, held: HeldSession, now: &SessionInput) -> Option<SessionStep> {
         let (_, next) = now.leases.terms.filter(|(session, _)| *session == held.revision)?;
-        let interval_ms = if now.leases.has_waiting_host {
+        let interval_ms = if now.leases.must_probe {
             probe_interval_ms(&now.timings)
         } else {
             REFRESH_INTERVAL_MS

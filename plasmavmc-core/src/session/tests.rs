@@ -169,7 +169,7 @@ fn a_heartbeat_is_written_for_a_reason_and_compares_the_session_the_timings_and_
         |now| now.now_ms = 31_000,
         |now| now.has_news = true,
         |now| now.view.is_heartbeat_awaited = true,
-        |now| now.leases.has_waiting_host = true,
+        |now| now.leases.must_probe = true,
         |now| now.leases.terms.as_mut().unwrap().1.terms.failover_ms = 9000,
     ];
     for reason in reasons {
