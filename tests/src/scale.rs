@@ -10,7 +10,7 @@ use serde::Serialize;
 use tonic::{Code, Status};
 
 use crate::failover::{QemuSampler, create_leased, ha_vm_request, leader};
-use crate::lab::cluster::{Client, NamespaceCluster, private_nic, until};
+use crate::lab::cluster::{Client, NamespaceCluster, is_formed, private_nic, until};
 use crate::lab::stats::{median, process_cpu_time, process_rss_mb};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -45,6 +45,8 @@ pub struct Measured {
     pub qemus: usize,
     /// From a power cut until the last VM of that host runs elsewhere.
     pub failover_s: f64,
+    /// While the cluster was left alone.
+    pub elections: u64,
     pub leader_rss_mb: f64,
     /// Of one core.
     pub leader_cpu_pct: f64,
@@ -72,6 +74,8 @@ pub struct Report {
     /// How many VMs of the other zones, or that had just moved there, were frozen.
     pub zone_frozen_vms: usize,
     pub voters_replaced_s: f64,
+    /// From the boot of the zone's hosts until all were online.
+    pub zone_back_s: f64,
     pub simulated: serde_json::Value,
 }
 
@@ -131,6 +135,15 @@ async fn create_despite_elections(client: &Client, mut request: CreateVmRequest)
         }
     })
     .await?
+}
+
+/// Returns all VMs, and how long the call took that was answered. A leader may be starved by the other servers.
+async fn list_despite_elections(client: &Client) -> Result<(Vec<Vm>, Duration)> {
+    until("a list of the VMs", TIMEOUT, async || {
+        let began = Instant::now();
+        client.list_vms().await.map(|vms| (vms, began.elapsed()))
+    })
+    .await
 }
 
 struct Fleet<'a> {
@@ -199,6 +212,8 @@ impl Fleet<'_> {
             .map(|host| self.server_pid(host))
             .collect::<Result<_>>()?;
         let cpu = || pids.iter().map(|pid| process_cpu_time(pid)).collect::<Result<Vec<_>>>();
+        let client = self.cluster.client(self.hosts - 1)?;
+        let first_term = client.status().await?.term;
         let before = cpu()?;
         tokio::time::sleep(quiet).await;
         let used = cpu()?.into_iter().zip(before);
@@ -206,16 +221,16 @@ impl Fleet<'_> {
             .map(|(now, before)| (now - before).div_duration_f64(quiet) * 100.0)
             .collect();
         let mut rss_mb: Vec<f64> = pids.iter().map(|pid| process_rss_mb(pid)).collect::<Result<_>>()?;
-        let (leads, client) = (leader(self.cluster, 0).await?, self.cluster.client(self.hosts - 1)?);
+        let leads = leader(self.cluster, 0).await?;
+        let (vms, listed) = list_despite_elections(&client).await?;
         let began = Instant::now();
-        let vms = client.list_vms().await?.len();
-        let listed = began.elapsed();
-        client.status().await?;
+        let term = client.status().await?.term;
         Ok(Measured {
-            status_ms: (began.elapsed() - listed).as_secs_f64() * 1000.0,
+            status_ms: began.elapsed().as_secs_f64() * 1000.0,
+            elections: term - first_term,
             list_vms_ms: listed.as_secs_f64() * 1000.0,
             hosts: self.hosts,
-            vms,
+            vms: vms.len(),
             qemus: (0..self.hosts).map(|host| self.cluster.qemus(host).len()).sum(),
             leader_rss_mb: rss_mb.remove(leads),
             leader_cpu_pct: cpu_pct.remove(leads),
@@ -229,7 +244,7 @@ impl Fleet<'_> {
     async fn fail(&mut self, hosts: &[usize], asked: usize) -> Result<(Instant, f64)> {
         let client = self.cluster.client(asked)?;
         let names: BTreeSet<String> = hosts.iter().map(|host| self.cluster.host_name(*host)).collect();
-        let mut lost = client.list_vms().await?;
+        let (mut lost, _) = list_despite_elections(&client).await?;
         lost.retain(|vm| vm.state() == State::Running && names.contains(&vm.host));
         ensure!(!lost.is_empty(), "no VM runs on {names:?}");
         let began = Instant::now();
@@ -244,9 +259,17 @@ impl Fleet<'_> {
         Ok((began, began.elapsed().as_secs_f64()))
     }
 
-    async fn boot(&self, hosts: &[usize]) -> Result<()> {
+    /// Returns the seconds until all hosts were online.
+    async fn boot(&self, hosts: &[usize]) -> Result<f64> {
+        let (began, client) = (Instant::now(), self.cluster.client(hosts[0])?);
         hosts.iter().try_for_each(|host| self.cluster.boot_host(*host))?;
-        self.cluster.until_formed(hosts[0], self.hosts).await
+        until("all hosts to be online", TIMEOUT, async || {
+            let status = client.status().await?;
+            ensure!(is_formed(&status, self.hosts), "{status:?}");
+            Ok(())
+        })
+        .await?;
+        Ok(began.elapsed().as_secs_f64())
     }
 
     /// Waits until five hosts vote, all of them reachable and in this many zones.
@@ -303,7 +326,7 @@ impl Fleet<'_> {
         self.until_voters(asked, 3).await?;
         report.voters_replaced_s = began.elapsed().as_secs_f64();
         note("its voters are replaced");
-        self.boot(&hosts).await?;
+        report.zone_back_s = self.boot(&hosts).await?;
         note("its hosts are back");
         self.until_voters(asked, 4).await.map(drop)
     }

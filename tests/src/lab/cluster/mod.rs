@@ -23,7 +23,7 @@ mod tls;
 mod wait;
 
 pub use crate::lab::sandbox::Sandbox;
-pub use client::{Client, code_and_reason, describe_vm, is_finished, is_outcome_unknown};
+pub use client::{Client, code_and_reason, describe_vm, is_finished, is_formed, is_outcome_unknown};
 pub use images::{PUBLISHER_ADDRESS, Publisher, catalogue_entry, run_tool, small_images};
 pub use loopback::{LoopbackCluster, with_cluster};
 pub use namespaced::{NamespaceCluster, SHARED_POOL};
