@@ -444,9 +444,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[expect(deprecated, reason = "the servers use this provider too")]
     async fn a_server_that_has_accepted_the_connection_gets_extra_time_for_tls() {
         let silent = bind("127.0.0.1:0").await.unwrap();
-        let tls = ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let tls = tls.unwrap().with_root_certificates(rustls::RootCertStore::empty());
         let options = ConnectOptions {
             connect_timeout: Duration::from_millis(200),
             extra_tls_time: Duration::from_millis(300),
